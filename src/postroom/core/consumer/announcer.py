@@ -30,7 +30,7 @@ class Announcer:
         self._latest = asyncio.create_task(self._call(moment, self._latest))
 
     async def finish(self) -> None:
-        """Waits for the hooks that were announced."""
+        """Waits up to ``TIMEOUT`` for the hooks of all announced moments, and logs an error if they still run."""
         if self._latest is not None and not (await asyncio.wait([self._latest], timeout=TIMEOUT))[0]:
             log.error("the application's shutdown hooks have run for %g s, so they are killed", TIMEOUT)
 

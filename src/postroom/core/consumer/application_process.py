@@ -34,7 +34,8 @@ class ApplicationProcess:
                 raise
 
     def ask(self, timeout: float) -> bytes:
-        """Returns the process's answer as JSON, or nothing if it has exited. Raises OSError, also after a timeout."""
+        """Sends ``start`` to the process, and returns its answer as JSON, or empty bytes if it has exited. Raises
+        OSError, also after ``timeout`` seconds."""
         self._socket.settimeout(timeout)
         self._socket.sendall(msgspec.json.encode(self._start) + b"\n")
         with self._socket.makefile("rb") as reader:

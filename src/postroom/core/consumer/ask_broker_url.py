@@ -27,7 +27,9 @@ class BrokerURL:
         self._fresh_until = -math.inf
 
     def __call__(self) -> str:
-        """Raises PostroomError or OSError if the application does not answer."""
+        """Asks the application for the broker URL and returns it. Returns the known URL instead if another thread has
+        just renewed it, or if asking brought no new one within the last ``ASK_INTERVAL``. Raises PostroomError or
+        OSError if the application does not answer."""
         known = self._url
         with self._lock:
             if self._url == known and time.monotonic() >= self._fresh_until:

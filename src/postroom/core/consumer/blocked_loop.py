@@ -22,7 +22,8 @@ class BlockedLoop:
         self._delayed: Counter[InFlightEvent] = Counter()  # the checks at which the loop was late, by running event
 
     def check(self, executor: ExecutorProcess) -> list[Busy]:
-        """Returns the running events if the loop is blocked, and otherwise nothing. Any of them may be the cause."""
+        """Records whether the executor's event loop is late. Returns the running events if it has been late for
+        ``MAX_BLOCKED`` in a row or for ``MAX_SHARE`` of an event's time limit, and otherwise an empty list."""
         running = executor.busy()
         late = bool(running) and executor.loop_lag > MAX_LATE
         self._in_a_row = self._in_a_row + 1 if late else 0

@@ -71,7 +71,8 @@ class BurialHooks:
         return f"its executor has ended {MAX_TRIES} times"
 
     async def notify(self, event: Delivery, headers: Headers) -> None:
-        """Runs the application's hooks, and those for a crash. If they fail, it logs that."""
+        """Runs the application's ``on_buried`` hooks, and the ``on_crash`` hooks if the event has just crashed.
+        Failures are only logged. Skips the event if ``MAX_WAITING`` others wait for their hooks."""
         crashed = number(headers, CRASHES) > number(event.message.headers, CRASHES)
         if not (self._declared.has_burial_listeners or (self._declared.on_crash and crashed)):
             return
@@ -111,7 +112,8 @@ class BurialHooks:
             failures += 1
 
     def reload(self, declared: Declared) -> None:
-        """Switches to new code. The present executors finish their work, and the next event starts new ones."""
+        """Switches to new declarations, and ends the hook executors, so that the next event starts ones with the new
+        code."""
         self._recorder.end()
         self._notifier.end()
         self._declared = declared
@@ -132,7 +134,8 @@ class _HookExecutor:
             self._process, _ = await self._executors.first(self._executors.template, serves=False)
 
     async def call(self, message: CallHooks | RecordBurial) -> HooksDone | None:
-        """Returns the answer, or None if the executor has ended. Kills it and raises TimeoutError if it is late."""
+        """Sends the message to the executor, and returns its answer, or None if it has ended. After ``HOOK_TIMEOUT``,
+        kills the executor and raises TimeoutError."""
         process = self._process
         assert process is not None
         if self._idle_timer is not None:

@@ -16,8 +16,9 @@ Choice = list[str] | Literal["all", "shared"]
 
 
 def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
-    """Returns the selected queues, without duplicates. For "all" and "shared", warns about queues without a worker.
-    Raises DeclarationError if no queue is selected, and UnknownQueue if a named queue has no worker."""
+    """Returns the selected queues and their companions, without duplicates. For "all" and "shared", warns about
+    queues without a worker. Raises DeclarationError if no queue is selected, and UnknownQueue if a named queue has no
+    worker."""
     known = {queue.name: queue for queue in declared.queues}
     if not known:
         raise DeclarationError(

@@ -127,7 +127,8 @@ async def consume(options: Options, watch: Watch) -> int:
 
 
 async def _first_executor(executors: Executors, app: str, retries: bool) -> tuple[ExecutorProcess, Declared]:
-    """Starts the first executor, and with ``retries`` another if it dies without reporting an error."""
+    """Starts the first executor, and returns it with the declarations. Raises DeclarationError if the import fails,
+    or if the executor dies and ``retries`` is false. With ``retries``, a dead one is restarted with backoff."""
     failures = 0
     while True:
         try:
@@ -254,7 +255,8 @@ class Consumer:
             self._announcer.announce(moment)
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
-        """Returns the queues to serve after a reload. Raises PostroomError if the change needs a restart."""
+        """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
+        needs a restart: another broker, or a queue that has gained or lost its order or its limits."""
         if _broker_of(declared) != _broker_of(self._declared):
             raise SettingsError("the broker's URL or its secrets file has changed: start process_queue again")
         queues = chosen(declared, self._options.queues)
@@ -272,7 +274,8 @@ class Consumer:
         return queues
 
     def _serves(self, queues: list[QueueDeclaration]) -> None:
-        """Updates schedules and hooks when new executors have taken over these queues."""
+        """Updates the schedules, the history and the burial hooks when new executors have taken over these queues.
+        Warns about time limits that exceed the broker's."""
         compare_with_broker(queues, self._options.kill_after, self._deliveries.session.in_hand_limit)
         self._schedules.serve(queues)
         self._keep_history(queues)
@@ -284,7 +287,8 @@ class Consumer:
         self._status.release = self._declared.release
 
     async def _drain(self) -> None:
-        """Unsubscribes, returns unstarted events to the broker, and gives running ones the grace period."""
+        """Shuts the consumer down: returns unstarted events to the broker, and kills the executors that outlast the
+        grace period. Then finishes settling, writes the metrics and the history, and disconnects."""
         running, grace = len(self._running()), self._options.usual_grace
         patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
         log.info(
@@ -329,7 +333,8 @@ class Consumer:
             log.info("stopped")
 
     def _is_awaited(self, executor: ExecutorProcess) -> bool:
-        """Returns whether the grace period has not begun, because the executor runs an event that delays it."""
+        """Returns whether the shutdown waits for this executor without a deadline: no grace period was given, and it
+        runs an event of a queue that ``delays_shutdown``."""
         queues = (executor.queues[slot[0].delivery.queue] for slot in executor.running())
         return self._options.grace is None and any(queue.policy.delays_shutdown for queue in queues)
 
@@ -366,7 +371,8 @@ class Stop:
         self.asked.set()
 
     def give_up(self, reason: str) -> None:
-        """Logs the reason and shuts down with status 1, so that a supervisor starts a new consumer."""
+        """Logs the reason and shuts down with status 1, so that a supervisor starts a new consumer. Does nothing if a
+        shutdown has already been requested."""
         if not self.asked.is_set():
             log.error("%s", reason)
             self.failed = True

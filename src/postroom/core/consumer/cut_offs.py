@@ -27,7 +27,7 @@ MAX_EVENTS: Final = 50
 
 
 def still_running(executors: Executors) -> list[CutOff]:
-    """Returns the events that run now, as they are recorded if their executors are killed."""
+    """Returns a ``CutOff`` for each running event or batch: the longest-running first, and at most ``MAX_EVENTS``."""
     now, found = time.time(), []
     for busy in (busy for executor in executors.all if executor.ready for busy in executor.busy()):
         message = busy.event.delivery.message
@@ -40,8 +40,8 @@ def still_running(executors: Executors) -> list[CutOff]:
 
 
 async def record(broker: Broker, events: list[CutOff], release: str) -> None:
-    """Appends the events to the metrics, as a record without counts, which release ad953c2 and earlier can read
-    too."""
+    """Appends the cut-off events, if any, to the metrics stream, and only logs a failure. The record has no counts,
+    and release ad953c2 and earlier can read it too."""
     if not events:
         return
     fields = {"host": socket.gethostname(), "pid": os.getpid(), "at": time.time(), "queues": {}, "release": release}

@@ -82,7 +82,8 @@ class Deliveries:
         queue = self.queues[declaration.name] = QueueState(declaration, order)
 
     def subscribe(self, queue: QueueState, executors: int, slots: int) -> None:
-        """Subscribes to the queue, which so many executors serve with so many slots altogether."""
+        """Subscribes to the queue. ``executors`` is how many serve it, and ``slots`` how many of its events can run
+        at a time in all of them."""
         queue.executors, queue.slots = executors, slots
         self.adapt(queue)
 
@@ -96,7 +97,8 @@ class Deliveries:
         self.settlement.give_back(queue.withdraw())
 
     def adapt(self, queue: QueueState) -> None:
-        """Updates the queue's prefetch at the broker, unless the change is too small to be worth a request."""
+        """Updates the queue's prefetch at the broker, and then offers surplus events to other consumers. Does nothing
+        if the queue has no executors, or if the change is too small to be worth a request."""
         if not queue.executors:
             return
         wanted, had = queue.wanted(), queue.prefetch
@@ -111,8 +113,9 @@ class Deliveries:
                 self.share(queue)
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
-        """Returns surplus events to the broker and calls ``recall``, if the queue has other consumers. A sole
-        consumer keeps its events, because returned events would be delivered after newer ones."""
+        """Starts a task that returns the events beyond the prefetch to the broker and calls ``recall``, if the queue
+        has other consumers. A sole consumer keeps its events, because returned events would be delivered after newer
+        ones."""
         if recall is not None or len(queue.waiting) > self._room(queue):
             self.settlement.tasks.start(self._share(queue, recall))
 
@@ -164,7 +167,8 @@ class Deliveries:
             self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
 
     async def _sort_returned(self, events: list[InFlightEvent], queue: QueueState) -> None:
-        """Counts a crash for the returned events whose start the broker has recorded. The others run."""
+        """Counts a crash for the redelivered events whose start the broker has recorded. Treats the others as new, or
+        returns them to the broker if the queue is unsubscribed."""
         started = set(await self.session.started([event.delivery for event in events]))
         for event in events:
             if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
@@ -177,7 +181,8 @@ class Deliveries:
                 self._new(event, queue)
 
     def _turn(self, event: InFlightEvent) -> None:
-        """Processes an event that no longer waits behind an earlier event of its key."""
+        """Routes an event that no longer waits behind an earlier one of its key: resumes its stored verdict or its
+        postponed burial, diverts it as a suspect, or else treats it as new. Ignores an event that is running."""
         self.turns += 1
         delivery = event.delivery
         queue = self.queues[delivery.queue]
@@ -191,7 +196,8 @@ class Deliveries:
                 self._new(event, queue)
 
     def _divert_suspect(self, event: InFlightEvent, queue: QueueState) -> bool:
-        """Quarantines the event if it may have caused a crash. Returns False if it can run normally."""
+        """Counts a crash for the event, quarantines it or marks it as a suspect, if it may have caused a crash.
+        Returns whether it did; otherwise the event can run normally."""
         headers = event.delivery.message.headers
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
         blameless = queue.after_outage or queue.outlasts
@@ -236,7 +242,8 @@ class Deliveries:
         self._fed[queue.name] = queue
 
     def _too_early(self, event: InFlightEvent, intervals: dict[str, float]) -> float:
-        """Returns the seconds by which the rate for the event's name postpones it, or 0."""
+        """Returns the seconds by which the rate limit for the event's name postpones it, or 0, which counts as a
+        start. ``intervals`` has the seconds between two starts, by name."""
         headers = event.delivery.message.headers
         name = h.text(headers, h.NAME)
         if name not in intervals:
@@ -266,7 +273,8 @@ class Deliveries:
         self.in_flight.take_back()
 
     def kept(self, exclusive_until: float) -> None:
-        """Gives the workers of ordered and limited events more time until their deliveries are back."""
+        """Delays the time at which running ordered and limited events are killed after a lost connection, because the
+        broker keeps their keys for this consumer until the monotonic time ``exclusive_until``."""
         for event in self.in_flight.running():
             if not event.void:
                 event.stop_at = max(event.stop_at, exclusive_until - STOP_AHEAD)
@@ -285,7 +293,8 @@ class Deliveries:
         self.in_flight.take_back(queue)
 
     def _clear(self, queue: QueueState) -> None:
-        """Forgets the queue's waiting events, because the broker will redeliver them."""
+        """Forgets the queue's waiting events, because the broker will redeliver them, and sets ``after_outage``. An
+        ordered event that awaits a retry keeps its headers for the redelivery."""
         queue.after_outage = True
         for event in [] if queue.order is None else queue.order.retrying:
             headers = event.delivery.message.headers

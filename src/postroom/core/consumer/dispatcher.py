@@ -70,7 +70,8 @@ class Dispatcher:
         self._turns = count(1)
 
     def feed(self) -> None:
-        """Sends as many waiting events as may be sent."""
+        """Sends waiting events to the executors that have room, and shares the threads fairly among competing
+        queues."""
         competing = []
         for queue in self.queues:
             if queue.waiting:
@@ -84,7 +85,7 @@ class Dispatcher:
             self._share(competing)
 
     def ran(self, queue: QueueState, seconds: float) -> None:
-        """Records that events of this queue have run for so long."""
+        """Adds ``seconds`` to the queue's run time, which decides its priority when queues compete for threads."""
         if queue.name in self._time:
             self._time[queue.name] += seconds
 
@@ -93,14 +94,15 @@ class Dispatcher:
         return sum([executor.slots.get(queue.name, 0) for executor in self._members])
 
     def expected_slots(self, queues: Iterable[QueueState]) -> dict[QueueState, int]:
-        """Returns how many slots each of these busy queues can expect: those that it holds and the free ones, or else
-        its fair share."""
+        """Returns how many slots each of these queues that competes for threads can expect: its held slots plus the
+        free ones, or its fair share if that is more, within its bounds."""
         sharing = [queue for queue in queues if queue.name in self._sharing]
         free, fair = self._free(), -(-self._capacity // max(1, len(sharing)))
         return {queue: min(self.bounds[queue.name].total, max(self.held(queue) + free, fair)) for queue in sharing}
 
     def _share(self, queues: list[QueueState]) -> None:
-        """Hands out the free threads one at a time. Then sends events ahead, unless another queue needs a thread."""
+        """Gives the free threads to these competing queues one at a time, each to the queue that holds the fewest.
+        Then sends further events for the slots that a queue holds, unless another queue needs a thread."""
         turns = [self._rank(queue) for queue in queues] if self._free() else []
         heapq.heapify(turns)
         blocked = set()  # these were offered a thread, but none of their events may start now
@@ -126,7 +128,8 @@ class Dispatcher:
             pass
 
     def _offers(self, queue: QueueState, most_new: int | None = None) -> list[Offer]:
-        """Returns an offer for each executor that has room for events of the queue, with up to ``most_new`` slots."""
+        """Returns an offer for each executor that has room for events of the queue. ``most_new`` limits the slots
+        that an offer adds to those that the queue holds."""
         name, bounds, sharing = queue.name, self.bounds[queue.name], queue.name in self._sharing
         spare = min(bounds.total - self.held(queue), most_new or bounds.total)
         if queue.former is not None:
@@ -148,7 +151,8 @@ class Dispatcher:
         return offers
 
     def _send(self, queue: QueueState, offers: list[Offer]) -> bool:
-        """Sends events to the executor with the best offer. Returns False if none may start now."""
+        """Sends the queue's next events to the executor with the best offer, and returns whether it did. If they are
+        not due yet, schedules another try."""
         best = max(reversed(offers), key=attrgetter("merit"))  # the async workers are in the first executor
         # A few events are spread over the executors, so that none is idle while another has several.
         events, due = queue.next(min(best.room, math.ceil(len(queue.waiting) / len(offers))), self._with_executors)
@@ -175,7 +179,8 @@ class Dispatcher:
         return self._capacity - sum(map(self._busy, self._members))
 
     def _free_for(self, queue: QueueState) -> int:
-        """Returns how many free threads the queue may take. Long events leave one to the queues with short ones."""
+        """Returns how many free threads the queue may take. Queues with long events must together leave one thread to
+        the queues with short events, if there are any."""
         queues = self._sharing
         if self._capacity == 1 or not queue.has_long_events or all(each.has_long_events for each in queues.values()):
             return self._free()

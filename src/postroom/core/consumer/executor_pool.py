@@ -113,7 +113,8 @@ class ExecutorPool:
     # Starting and stopping
 
     def start(self, first: ExecutorProcess | None = None) -> None:
-        """Starts the missing executors. Adopts ``first``, which has already imported the application."""
+        """Starts the missing executors, unless the pool is stopping. Adopts ``first``, an executor that has already
+        imported the application."""
         if self.stopping:
             return
         if first is not None and first.status is None:
@@ -147,7 +148,8 @@ class ExecutorPool:
         return Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
 
     def serve(self) -> None:
-        """Makes this pool the one that runs the events of its queues."""
+        """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
+        unsubscribes until one is."""
         self._serving = True
         self._dispatcher = self._dispatcher_for(self.declarations)
         for queue in self.served:
@@ -229,7 +231,8 @@ class ExecutorPool:
         self._recycle_if_due(executor, queue)
 
     def _compare_with(self, pools: list[ConnectionPool]) -> None:
-        """Warns about each pool of database connections that is too small for the events of one executor."""
+        """Warns about each pool of database connections that is too small for the events that one executor runs at
+        once."""
         for pool in pools:
             at_once = self._size.at_once(self.declarations, pool.for_plain, pool.for_async)
             if at_once > pool.enough_for:
@@ -291,8 +294,8 @@ class ExecutorPool:
                     executor.send(Recall(name))
 
     def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
-        """The worker seems to need the main thread, so its queue moves to another executor. If that need is certain,
-        the event runs again there and no attempt is counted. Otherwise the event has failed like any other."""
+        """Gives the failed event's queue its own executor, because its worker seems to need the main thread. If that
+        need is certain, the event runs again there and no attempt is counted. Otherwise it fails like any other."""
         is_ours = failed.queue in self.names and not self.stopping
         if is_ours and not self._leave_shared_threads({failed.queue: "its worker needs the main thread"}):
             executor.end()  # it is the pool's only queue, so it will have the next executor to itself
@@ -310,8 +313,9 @@ class ExecutorPool:
             queue.feed()
 
     def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[Busy]) -> None:
-        """Gives each queue that may have blocked the shared event loop its own executor, and the other queues a new
-        one. The running events go on. If they are of several queues, a failure may be another's fault."""
+        """Gives the queue of each ``running`` event its own executor, and replaces the executor whose shared event
+        loop was blocked. The running events go on. If they are of several queues, their failures count as no
+        attempt."""
         names = sorted({busy.queue.name for busy in running})
         if len(names) > 1:
             executor.excused.update(event for slot in executor.running() for event in slot)
@@ -331,7 +335,8 @@ class ExecutorPool:
             self._retire(executor)
 
     def cannot_start(self, reasons: dict[str, str]) -> None:
-        """Records why the workers of these queues cannot start, and logs each reason once."""
+        """Records why the workers of these queues cannot start, and logs each new reason. Resolves ``first_start``
+        with the reasons if it is pending."""
         if not self.first_start.done():
             self.first_start.set_result(reasons)
         if self._serving:
@@ -348,7 +353,8 @@ class ExecutorPool:
     # Events for its executors
 
     def feed(self) -> None:
-        """Sends waiting events to the executors that have room."""
+        """Sends waiting events to the executors that have room, and suspects to the quarantine, if the pool is
+        serving."""
         if not self._serving:
             return
         self._dispatcher.feed()
@@ -356,14 +362,16 @@ class ExecutorPool:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
-        """For each queue that has moved to another pool, lets that pool start its waiting events. The events that
-        have just ended here may have counted against its limits or its concurrency."""
+        """Starts the waiting events of each of these queues that has moved to another pool. The events that have just
+        ended here may have counted against that queue's limits or its concurrency."""
         for queue in queues:
             if queue.feed != self.feed:
                 queue.feed()
 
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
-        """Sends events to the executor, and checks time limits until no executor of the pool has events."""
+        """Sends events to the executor, which then runs ``slots`` of the queue's events at a time. If the queue
+        ``records_starts``, the broker records them first. Also schedules the checks of time limits, and recycles the
+        executor if that is due."""
         work = executor.assign(queue.name, events, slots)
         if not queue.declaration.policy.records_starts:
             executor.send(work)
@@ -376,7 +384,8 @@ class ExecutorPool:
             self._recycle_if_due(executor, queue)
 
     async def _send_noted(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work) -> None:
-        """Sends the events once the broker has recorded that they start."""
+        """Has the broker record that the events start, and then sends ``work`` to the executor. If the recording
+        fails or the executor is stopping, the events wait again."""
         queue, began = self._deliveries.queues[work.queue], time.monotonic()
         noted = executor.status is None and await self._settlement.note_starts(events)
         queue.note_seconds += (time.monotonic() - began - queue.note_seconds) / 10
@@ -421,8 +430,9 @@ class ExecutorPool:
                 self._share_if_stalled(queue, running.get(queue.name, {}))
 
     def _recall_if_slow(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
-        """Takes back the events that were sent ahead if they turn out to be slow, so that they can run elsewhere in
-        the pool or make way for another queue. ``running`` has the run times so far."""
+        """Recalls the events that were sent ahead to an executor if they would wait there for over
+        ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue. ``running`` has the run
+        times so far of the queue's running events."""
         total = self._dispatcher.bounds[queue.name].total
         for executor, seconds in running.items():
             slots = executor.slots[queue.name]
@@ -453,8 +463,8 @@ class ExecutorPool:
     # Recycling and deaths
 
     def _recycle_if_due(self, executor: ExecutorProcess, queue: QueueState) -> None:
-        """Replaces an executor that reaches the ``recycle_events`` of a queue that it runs, or a memory limit. It
-        works within its ``allowance`` until the new one is ready."""
+        """Replaces the executor if it has reached a ``recycle_events`` or ``recycle_memory`` limit. It works within
+        its ``allowance`` until the new one is ready. A spent quarantine executor just ends when it is idle."""
         if self.stopping or executor in self._retiring:
             self._end_replaced()
             return
@@ -470,7 +480,8 @@ class ExecutorPool:
         self.start()
 
     def _end_replaced(self) -> None:
-        """Ends the retiring executors whose successors are ready. Each first starts its last ``recycle_events``."""
+        """Ends each retiring executor whose successor is ready, unless it has yet to start an event of a queue with
+        ``recycle_events``."""
         for executor, replaced in self._retiring.items():
             if replaced and not executor.stopping and not executor.has_unstarted_counted():
                 executor.end()

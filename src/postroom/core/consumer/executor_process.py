@@ -140,7 +140,8 @@ class ExecutorProcess:
         self.send(start)
 
     def fork(self, parent: "ExecutorProcess", is_template: bool) -> bool:
-        """Asks ``parent`` for a copy of itself. Returns False if it cannot be asked."""
+        """Asks ``parent`` to fork the process for this executor, or for a template if ``is_template``. Returns False
+        if the request cannot be sent."""
         try:
             socket.send_fds(parent._sock, [frame(Fork(is_template))], (self._inherited.fileno(), self._scoreboard.fd))
         except OSError:
@@ -173,22 +174,24 @@ class ExecutorProcess:
         return places if queue.recycle_events is None else min(places, self._left(queue))
 
     def is_spent(self, ran: QueueDeclaration) -> bool:
-        """Returns whether ``recycle_events`` calls for a new executor, now that events of this queue have been sent
-        or have ended. It does at the latest when any queue has no allowance left."""
+        """Returns whether ``recycle_events`` calls for a new executor: its finished events plus those that it holds
+        of the queue ``ran`` reach that queue's limit, or any queue has used up its own."""
         if ran.recycle_events is not None and self.done.total() + self.load[ran.name] >= ran.recycle_events:
             return True
         return bool(self._recycling) and any(self._left(queue) <= 0 for queue in self._recycling)
 
     def _left(self, queue: QueueDeclaration) -> int:
-        """Returns what is left of the queue's ``recycle_events``."""
+        """Returns how many more events of the queue its ``recycle_events`` allows, counting finished and held
+        ones."""
         assert queue.recycle_events is not None
         if queue.policy.recycle_counts_all:
             return queue.recycle_events - self.done.total() - len(self.events)
         return queue.recycle_events - self.done[queue.name] - self.load[queue.name]
 
     def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
-        """Gives events of one queue their places, and returns the message that starts them. The executor then runs
-        ``slots`` of the queue's events at a time. For a batch worker they form one batch."""
+        """Gives events of one queue places on the scoreboard, marks them as running, and returns the message that
+        starts them. The executor then runs ``slots`` of the queue's events at a time. For a batch worker they form
+        one batch."""
         items = []
         place, taken = self._latest_place, self.events
         for event in events:
@@ -263,7 +266,8 @@ class ExecutorProcess:
         return time.monotonic() - self._scoreboard.loop_due
 
     def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
-        """Returns the event's ``Busy.limit`` and ``Busy.margin``. A batch has those of its most generous event."""
+        """Returns the event's soft time limit, and the seconds from there to its own hard limit. Either may be None.
+        A batch has the longest limits of its events."""
         batches = self.running() if queue.kind.is_batch else ()
         events = next((batch for batch in batches if event in batch), [event])
         limits = {h.time_limits(each.delivery.message.headers, queue.timeout) for each in events}
@@ -289,7 +293,8 @@ class ExecutorProcess:
             self.signal(STACKS)
 
     def noted(self, stacks: dict[int, str]) -> None:
-        """Stores the stacks that the executor has reported."""
+        """Stores the stack traces that the executor has reported by place, and cancels the pending signal for
+        them."""
         if self._dump_by_signal is not None:
             self._dump_by_signal.cancel()
             self._dump_by_signal = None
@@ -413,7 +418,8 @@ class ExecutorProcess:
         self._limit_exit()
 
     def _limit_exit(self) -> None:
-        """Starts the grace period of a stopping executor once it has no events, so that its workers get all of it."""
+        """Schedules the kill of a stopping executor for the end of the grace period, if it has no events left. So its
+        workers get the whole period to stop."""
         if self.stopping and not self.events:
             self._loop.call_later(self._grace, self.kill)
 
@@ -432,7 +438,8 @@ class ExecutorProcess:
             os.kill(self.pid, number)
 
     def ended(self, status: int) -> None:
-        """Handles the exit of the process: reads its last messages, closes the socket and calls ``on_death``."""
+        """Handles the exit of the process: kills what is left of its process group, reads its last messages, closes
+        the socket and the scoreboard, and calls ``on_death``."""
         self.status = status
         self._forget(self)
         if self.process is not None:

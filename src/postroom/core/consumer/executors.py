@@ -76,8 +76,8 @@ class Executors:
         return executor
 
     def make_template(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
-        """Forks the executor into a template, unless there is one or forking is unsafe. The executor must not yet
-        have been told what to serve."""
+        """Forks the executor and stores the copy in ``template``, unless that has a live process, or forking is
+        turned off or unsafe. The executor must not yet have been told what to serve."""
         if not self._start.forks or (template.process is not None and template.process.status is None):
             return
         obstacle = declared.fork_obstacle
@@ -131,7 +131,7 @@ class Executors:
 
     @property
     def all(self) -> list[ExecutorProcess]:
-        """The live executors, except templates and the one that runs hooks."""
+        """The live executors that serve queues, which excludes templates and those that run hooks."""
         return [executor for executor in self._processes if executor.serves]
 
     def recall(self, event: InFlightEvent, how: Cancelling) -> bool:

@@ -87,7 +87,8 @@ class InFlight:
         """Whether any event has ever been void."""
 
     def arrived(self, delivery: Delivery) -> InFlightEvent:
-        """Returns the existing record of a redelivered event, or else creates a new one."""
+        """Returns the record for a delivery: the existing one of a redelivered event, a settled one if the event's
+        acknowledgement was lost, or else a new one."""
         if (delivery.returns or self.rewound) and self._taken_back:
             known = self._taken_back.get(_mark(delivery))
             if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
@@ -119,7 +120,8 @@ class InFlight:
         self._acknowledged.extend(map(_mark, deliveries))
 
     def take_back(self, queue: str | None = None) -> None:
-        """Invalidates the deliveries of one queue, or of all, after its channel or the connection was lost."""
+        """Invalidates the deliveries of one queue, or of all, after its channel or the connection was lost. Forgets
+        the waiting events, and remembers the others for their redelivery."""
         if len(self._in_doubt) > MAX_REMEMBERED:
             self._in_doubt.clear()
         self._in_doubt.update(self._acknowledged)
@@ -145,7 +147,8 @@ class InFlight:
         self._taken_back = OrderedDict(running)
 
     def remember(self, event: InFlightEvent) -> None:
-        """Keeps the event's record until the broker redelivers the event."""
+        """Keeps the event's record until the broker redelivers the event. A settled event whose outcome is void is
+        forgotten instead."""
         if event.state is InFlightState.SETTLED:
             if event.void:
                 self.forget(event)

@@ -85,7 +85,8 @@ class InlineConsumer:
         self.serve(serving)
 
     def run(self) -> None:
-        """Consumes until ``stop``, and disconnects."""
+        """Runs workers and hooks on this thread until ``stop``. Then disconnects, and stops the workers and
+        lifespans."""
         try:
             while (job := self._wait(self._next())) is not None:
                 job()
@@ -114,7 +115,8 @@ class InlineConsumer:
                 self.deliveries.subscribe(queue, 1, queue.declaration.concurrency or 1)
 
     async def _next(self) -> Job | None:
-        """Settles finished events, then returns the next job for the workers' thread, or None at shutdown."""
+        """Settles finished events, then waits for and returns the next function to call on the workers' thread: a
+        burial hook, or the run of an event or batch. Returns None once the shutdown is complete."""
         outcomes, self.outcomes = self.outcomes, []
         self.settle(outcomes)
         while self._finishing is None or not self._finishing.done():
@@ -159,12 +161,13 @@ class InlineConsumer:
         self._changed.set()
 
     async def record(self, event: Delivery, headers: Headers) -> str:
-        """Implements ``Hooks.record``."""
+        """Runs the built-in extensions' ``on_buried`` hooks on the workers' thread. Returns their errors as text, or
+        an empty string."""
         errors = await self._call(burial.record, event, headers) if burial.recorders(event.queue, headers) else []
         return "; ".join(map(repr, errors))
 
     async def notify(self, event: Delivery, headers: Headers) -> None:
-        """Implements ``Hooks.notify``."""
+        """Runs the application's ``on_buried`` hooks on the workers' thread, and logs what they raise."""
         if burial.listeners():
             await self._call(partial(burial.notify, lifespans=self._lifespans), event, headers)
 
@@ -192,7 +195,8 @@ class InlineConsumer:
             log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
 
     def start(self, queue: str) -> OutcomeReport:
-        """Starts the queue's worker, and before it the lifespans. Exceptions from their setup propagate."""
+        """Starts the lifespans and the queue's worker, and returns the worker's ``OutcomeReport``. Exceptions from
+        their setup propagate."""
         self._lifespans.start()
         report = OutcomeReport(
             self.runner_for(queue),
@@ -207,7 +211,8 @@ class InlineConsumer:
         return QueueRunner(registry.assignments()[queue])
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
-        """Consumes one event or one batch, and waits for it."""
+        """Runs one event or batch, and appends the results to ``outcomes`` without settling them. Starts the worker
+        if necessary, and runs the extensions' housekeeping afterwards."""
         report = self.reports.get(queue.name) or self.start(queue.name)
         messages = [event.delivery.message for event in events]
         items = [Item(m.id, m.body, m.headers, m.published, place) for place, m in enumerate(messages, 1)]

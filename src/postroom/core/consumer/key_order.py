@@ -31,7 +31,7 @@ class KeyOrder:
         return Counter({key: len(events) for key, events in self._keys.items()})
 
     def arrived(self, event: InFlightEvent) -> None:
-        """Appends the event to its key's line, and lets it run if it is the first."""
+        """Appends the event to its key's line, and lets it run if it is the first or has no key."""
         key = h.key(event.delivery.message.headers)
         if key is None:
             self._on_turn(event)
@@ -79,7 +79,7 @@ class KeyOrder:
 
     def withdraw(self, waiting: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
         """Removes and returns the unstarted events that ``which`` selects, each key's in order. ``waiting`` are the
-        selected events that were free to run. The result adds those that await a retry or wait behind another
+        selected events that were free to run. The result also has those that await a retry or wait behind another
         event."""
         not_started = {*waiting, *self.retrying}
         gone = [event for event in waiting if h.key(event.delivery.message.headers) is None]

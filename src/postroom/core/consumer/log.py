@@ -43,7 +43,8 @@ class Log:
         self._history: Recorder | None = None
 
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
-        """Begins to record attempts, unless the history is turned off. Call it again after a reload."""
+        """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
+        reload, updates the queues' options and the release."""
         kept = {queue.name: Kept(queue.search_by, queue.keep_details) for queue in queues}
         self.metrics.release = declared.release
         if self._history is not None:
@@ -80,7 +81,8 @@ class Log:
     def verdict(
         self, event: Delivery, verdict: Verdict, seconds: float | None = None, traceback: str = "", error: str = ""
     ) -> None:
-        """Records that a failed or crashed event was buried or will be retried. ``error`` is the attempt's own."""
+        """Logs, counts and records that a failed or crashed event was buried or will be retried. Ignores an ``Ack``.
+        ``error`` replaces the reason for a burial in the history."""
         if isinstance(verdict, Ack):
             return
         headers, new = verdict.headers, self._new(event, traceback)
@@ -97,7 +99,8 @@ class Log:
         self._write(logging.WARNING, event, text, attempt, delay, error, traceback=new, **fields)
 
     def request_failed(self, event: Delivery, error: str, traceback: str, seconds: float) -> None:
-        """Logs a failed request, but only if its traceback is new: the caller gets the error, and may expect it."""
+        """Records a failed request in the history as dropped. Logs it only if its traceback is new, because the
+        caller gets the error, and may expect it."""
         if self._history is not None:
             self._history.record([event], seconds, "dropped", error, traceback)
         if new := self._new(event, traceback):
@@ -176,7 +179,8 @@ class Log:
         _log.handle(record)
 
     def _new(self, event: Delivery, traceback: str) -> str:
-        """Returns the traceback, or "" if the same one was logged for this queue within the last hour."""
+        """Returns the traceback and remembers it as logged, or "" if the same one was logged for this queue within
+        the last hour."""
         now, kind = time.monotonic(), (event.queue, hash(places(traceback)))
         if not traceback or now - self._tracebacks.get(kind, float("-inf")) < TRACEBACK_INTERVAL:
             return ""

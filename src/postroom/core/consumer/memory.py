@@ -65,7 +65,7 @@ class ExecutorMemory:
                         watched.glimpse()
 
     def reports(self) -> dict[str, list[ExecutorReport]]:
-        """Returns the reports of the executors that serve each queue."""
+        """Returns the uptime and memory reports of the executors, by the queues that they serve."""
         now = time.monotonic()
         found: dict[str, list[ExecutorReport]] = {}
         for executor in self._executors.all:

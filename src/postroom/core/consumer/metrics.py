@@ -72,7 +72,8 @@ class Metrics:
             setattr(named, outcome, getattr(named, outcome) + 1)
 
     def take_counts(self) -> MetricsRecord | None:
-        """Returns the counts as a record and resets them, at most once in each minute. Otherwise returns None."""
+        """Returns the counts as a record and resets them. Returns None if there are none, or if they were already
+        taken in this minute."""
         now = time.time()
         if not self.counts or now // 60 <= self.minute:
             return None

@@ -61,7 +61,8 @@ class Counts(Outcomes, array_like=True):
 
 
 def outcomes_of(named: dict[str, Outcomes], name: str) -> Outcomes:
-    """Returns the counts for a name among those of its queue, and adds them if they are missing."""
+    """Returns the counts for ``name`` in ``named``, and adds them if they are missing. Beyond ``MAX_NAMES`` names,
+    returns the shared counts of ``OTHER_NAMES``."""
     if name not in named:
         name = name if len(named) < MAX_NAMES else OTHER_NAMES
         named.setdefault(name, Outcomes())

@@ -24,7 +24,8 @@ class MissedTicks:
         self._load = load
 
     def drop_if_replaced(self, event: InFlightEvent, queue: QueueState) -> bool:
-        """Drops an event that has just arrived if it is a replaced tick. Returns whether it was."""
+        """Drops an arriving event if it is a tick that a later time of its schedule has replaced. Returns whether it
+        did."""
         replaced = self._is_replaced(event, queue)
         if replaced:
             self._settlement.missed(event)
@@ -41,8 +42,9 @@ class MissedTicks:
         return queue.paused or not queue.executors or bool(queue.waiting) or self._load(name) >= queue.slots
 
     def _is_replaced(self, event: InFlightEvent, queue: QueueState) -> bool:
-        """Only a tick that the schedule has published and that has never started is replaced. A retry or a requeued
-        dead letter has headers. If the queue has companions, the work may have begun there, leaving no header."""
+        """Returns whether the event is an unstarted tick that a later time of its schedule has replaced. A
+        redelivery, a retry or a requeued dead letter never is. Nor is a tick of a queue with companions, where its
+        work may have begun without leaving a header."""
         message, schedule = event.delivery.message, queue.declaration.schedule
         if schedule is None or not queue.skips_ticks or queue.declaration.companions or event.delivery.returns:
             return False

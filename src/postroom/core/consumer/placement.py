@@ -61,7 +61,8 @@ class Placement:
     def _form(
         self, queues: list[QueueDeclaration], first: ExecutorProcess, declared: Declared, template: Template
     ) -> list[ExecutorPool]:
-        """Creates and starts the pools for these queues. The first pool adopts the executor ``first``."""
+        """Creates, starts and returns the pools for these queues. The first pool adopts the executor ``first``, from
+        which ``template`` is forked if further executors will be needed."""
         pools: list[ExecutorPool] = []
 
         def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
@@ -118,7 +119,8 @@ class Placement:
         return [*((group, PoolSize(1)) for group in kinds if group), *groups]
 
     def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
-        """Switches to the ``fresh`` pools. The old executors finish their running events and exit."""
+        """Makes the ``fresh`` pools serve their queues, and ``template`` the one to fork from. The old executors
+        finish their running events and exit."""
         old, self._serving = self._serving, fresh
         for pool in old:
             for executor in pool.stop():
@@ -180,8 +182,8 @@ class Placement:
 
 
 def _is_small(queue: QueueDeclaration) -> bool:
-    """Returns whether the queue may share an executor: it runs one event at a time, and these are short, so
-    little is lost if an event of another queue kills the executor."""
+    """Returns whether the queue may share an executor: it is not dedicated, runs one event at a time, and has at most
+    the default time limit. So little is lost if an event of another queue kills the executor."""
     short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
     single = (queue.processes or 1) == (queue.concurrency or 1) == 1
     return short and single and not queue.dedicated

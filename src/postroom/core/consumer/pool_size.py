@@ -29,7 +29,8 @@ class PoolSize(Struct, frozen=True):
     threads: int | None = None
 
     def bounds(self, queue: QueueDeclaration) -> Bounds:
-        """Returns the queue's bounds. In a shared pool, a queue that declares no size may use all of it."""
+        """Returns how many of the queue's events may run at a time in a pool of this size, and in how many executors.
+        In a shared pool, a queue that declares no size may use all of it."""
         each, executors = queue.concurrency or 1, min(queue.processes or 1, self.processes)
         if self.threads is None:
             return Bounds(executors, each, each * executors)
@@ -48,8 +49,8 @@ class PoolSize(Struct, frozen=True):
         return Bounds(min(total, self.processes), each, min(total, each * self.processes))
 
     def at_once(self, queues: Sequence[QueueDeclaration], plain: bool, on_loop: bool) -> int:
-        """Returns how many events of these queues one executor can run at a time. It counts those of ``plain``
-        workers, those ``on_loop``, or both."""
+        """Returns how many events of these queues one executor can run at a time. Synchronous workers count if
+        ``plain`` is true, and async ones if ``on_loop`` is."""
         threads = sum(self.bounds(queue).each for queue in queues if plain and not queue.kind.is_async)
         tasks = sum(self.bounds(queue).each for queue in queues if on_loop and queue.kind.is_async)
         return min(threads, self.threads or threads) + tasks

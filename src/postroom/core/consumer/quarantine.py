@@ -99,7 +99,8 @@ class Quarantine:
         return fed + self._settlement.wait_again(others, executor.alone)
 
     def arrived(self, event: InFlightEvent) -> None:
-        """Accepts a suspect that is due to run if the quarantine is free, and postpones it otherwise."""
+        """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
+        lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
         queue = self._deliveries.queues[event.delivery.queue]
         if self._is_free():
             queue.awaits_suspect = True
@@ -136,7 +137,8 @@ class Quarantine:
     # Running them
 
     def feed(self) -> None:
-        """Starts the next group of suspects if the executor is idle."""
+        """Starts the next group of suspects that its queue's limits allow, if the quarantine executor is idle. Starts
+        that executor on demand, and schedules its end if no suspect can run."""
         queues = [queue for queue in self._pool.served if queue.alone]
         queue = next(filter(self._has_room, queues), None)
         if queue is not None:
@@ -173,7 +175,7 @@ class Quarantine:
         return queue.throttling.has_room(event, self._executors.events(queue.name))
 
     def open(self) -> None:
-        """Starts the quarantine executor, unless it exists or is waiting for a restart."""
+        """Starts the quarantine executor, unless it exists or awaits a restart, or the pool is stopping."""
         if self.executor is None and "open" not in self._timers and not self._pool.stopping:
             self.executor = self._pool.start_one(alone=True)
 

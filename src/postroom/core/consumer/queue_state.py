@@ -70,8 +70,8 @@ class QueueState:
         self._suspected: dict[str, None] = {}  # ids, the oldest first
 
     def attach(self, feed: Callable[[], None], run_alone: Callable[[InFlightEvent], None] | None = None) -> None:
-        """Sets who runs the queue's events, which changes at a reload. ``feed`` starts waiting events. ``run_alone``
-        receives suspects; without it they run like any other event."""
+        """Sets the callbacks that run the queue's events, which change at a reload. ``feed`` starts waiting events.
+        ``run_alone`` receives suspects; without it they run like any other event."""
         self.feed, self.run_alone = feed, run_alone or self._run_normally
 
     def _run_normally(self, suspect: InFlightEvent) -> None:
@@ -91,7 +91,8 @@ class QueueState:
 
     @property
     def has_long_events(self) -> bool:
-        """Whether the queue's events take long, or have a time limit above the default."""
+        """Whether the queue's events average ``LONG_EVENT`` or more, or have a time limit above the default, or none.
+        Always false for a queue with ``process_pool``."""
         if self.declaration.policy.process_pool:  # it may use the whole pool
             return False
         timeout = self.declaration.timeout
@@ -122,7 +123,8 @@ class QueueState:
             self.waiting.append(event)
 
     def _add_urgent(self, event: InFlightEvent) -> None:
-        """Inserts the event after the last urgent one. Every ``IN_A_ROW`` events, an ordinary one goes first."""
+        """Inserts the event after the last urgent one. After ``IN_A_ROW`` urgent events in a row, one ordinary event
+        stays ahead of it."""
         if self._in_a_row >= IN_A_ROW and self._urgent < len(self.waiting):
             self._urgent += 1
             self._in_a_row = 0
@@ -137,7 +139,8 @@ class QueueState:
 
     def add_unique(self, event: InFlightEvent) -> InFlightEvent | None:
         """Adds an event of a queue with ``unique_by``. If a duplicate is waiting, keeps the newer of the two and
-        returns the other. The kept event takes the waiting one's position, or an earlier one if it is urgent."""
+        returns the older, and otherwise returns None. The kept event takes the waiting one's position, or an earlier
+        one if it is urgent."""
         event.unique = unique_key(event.delivery.message)
         same = (place for place, other in enumerate(self.waiting) if other.unique == event.unique)
         place = None if event.unique is None else next(same, None)
@@ -227,8 +230,8 @@ class QueueState:
             self.order.clear()
 
     def excess(self, most: int) -> list[InFlightEvent]:
-        """Removes and returns the waiting events beyond the first ``most``. A queue with keys returns none: no other
-        consumer may run these keys, or all later events of a key would have to be returned too."""
+        """Removes and returns the waiting events beyond the first ``most``. A queue with an order or limits returns
+        none: no other consumer may run their keys, or all later events of a key would have to be returned too."""
         if self.order is not None or self.throttling is not None or len(self.waiting) <= most:
             return []
         gone = [self.waiting.pop() for _ in range(len(self.waiting) - most)][::-1]

@@ -51,9 +51,9 @@ class RateLimits:
         self._next = {key: min(moment, latest) for key, moment in self._next.items()}
 
     def prefetch(self, slots: int) -> int:
-        """Returns the prefetch. With one rate for the whole queue it is small, so that events wait in the broker, in
-        order. With limits by key it is large, because we need events of many keys and postpone those that cannot
-        start."""
+        """Returns the prefetch for a queue with these limits and ``slots``. With one rate for the whole queue, it is
+        ``slots`` plus the starts of ``MAX_HOLD`` seconds, so that events wait in the broker, in order. Otherwise it
+        is ``MAX_PREFETCH``, to have events of many keys."""
         interval = self.throttle.interval
         if self.throttle.by_key or not interval:
             return MAX_PREFETCH
@@ -88,8 +88,9 @@ class RateLimits:
             self._next[key] = max(self._next.get(key, 0.0), now - START_TOLERANCE) + self.throttle.interval
 
     def has_room(self, suspect: InFlightEvent, running: Iterable[InFlightEvent]) -> bool:
-        """Returns whether the limits let the suspect start. A slow rate is ignored, because it would count as a crash
-        if the consumer stopped while holding the suspect."""
+        """Returns whether the limits let the suspect start beside the ``running`` events. A wait for the rate of
+        ``MAX_SUSPECT_WAIT`` or more is ignored, because it would count as a crash if the consumer stopped while
+        holding the suspect."""
         at_once, key = self.throttle.at_once, _key(suspect)
         if 0.0 < self._next.get(key, 0.0) - time.monotonic() < MAX_SUSPECT_WAIT:
             return False
@@ -105,9 +106,9 @@ class RateLimits:
     def to_postpone(
         self, waiting: Sequence[InFlightEvent], mean: float | None, slots: int
     ) -> list[tuple[InFlightEvent, float]]:
-        """Returns the events to postpone in the broker, each with its delay: those that the rate would block for too
-        long and, if many are waiting, those that would crowd out other keys. ``mean`` is an event's average run time,
-        if known. ``slots`` is the number of events that can run at once."""
+        """Returns the events to postpone in the broker, each with its delay, and counts them as postponed: those that
+        the rate would block for too long and, if many are waiting, those that would crowd out other keys. ``mean`` is
+        an event's average run time, if known. ``slots`` is the number of events that can run at once."""
         interval, now = self.throttle.interval, time.monotonic()
         crowded = self.throttle.by_key and len(waiting) >= CROWDED
         held = MAX_HOLD if self.throttle.by_key else MAX_HOLD_WITHOUT_KEYS
@@ -166,8 +167,8 @@ class RateLimits:
 
 
 def _until_needed(event: InFlightEvent, work: float) -> float:
-    """Returns a delay for an event whose key has ``work`` seconds of backlog. The delays are spread evenly, so that
-    events return about as fast as they can run."""
+    """Returns a random delay for an event whose key has ``work`` seconds of backlog, so that events return about as
+    fast as they can run. The delay doubles with each postponement beyond ``DOUBLE_AFTER``."""
     # An event that keeps returning too early shows that other work occupies the slots.
     doubled = min(MAX_DOUBLINGS, max(0, h.number(event.delivery.message.headers, h.PUT_OFF) - DOUBLE_AFTER))
     return min(MAX_DELAY_CROWDED, random.uniform(0.0, EARLY * work) * float(2**doubled))

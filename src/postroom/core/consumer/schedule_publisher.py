@@ -84,7 +84,7 @@ class Agreement:
         self._whole = whole
 
     def add(self, id: str, record: Record) -> None:
-        """Applies the next record of the stream."""
+        """Applies the stream's next record to the claims. A record of another schedule only sets ``replaced``."""
         replaced, self.replaced = self.replaced, record.schedule != self._schedule
         if self.replaced:
             return
@@ -196,7 +196,8 @@ class ScheduledQueue:
         self._tick_waits = blocked and bool(times)
 
     async def _claim(self, record: Record) -> None:
-        """Appends the claim, and publishes its events if it wins."""
+        """Appends the claim to the stream. If it wins, publishes its events and appends a DONE record, unless the
+        append has used up ``PUBLISH_TIMEOUT``."""
         until = time.monotonic() + PUBLISH_TIMEOUT
         id = await self._append(record)
         claim = self._agreement.open.get(id)
@@ -220,7 +221,8 @@ class ScheduledQueue:
         return id
 
     def _add(self, records: Iterable[tuple[str, Record]]) -> None:
-        """Applies records that were appended while this consumer ran."""
+        """Applies newly read records to the agreement, and warns once about each different schedule that they
+        name."""
         for id, record in records:
             self._agreement.add(id, record)
             if record.schedule != self._name and record.schedule not in self._rivals:
@@ -262,7 +264,8 @@ class Schedules:
 
 
 async def _finish(claim: Coroutine[Any, Any, None]) -> None:
-    """Awaits the claim. At shutdown the claim still gets a moment to finish, so that it need not be taken over."""
+    """Awaits the claim. If the calling task is cancelled, the claim still gets ``SHUTDOWN_TIMEOUT`` to finish, so
+    that it need not be taken over."""
     claiming = asyncio.ensure_future(claim)
     try:
         await asyncio.shield(claiming)
@@ -278,5 +281,6 @@ def stream_of(queue: str) -> str:
 
 
 def _now() -> datetime:
-    """Reads ``time.time``, like the rest of the consumer, so that one virtual clock can stand for all."""
+    """Returns the current time in UTC. It reads ``time.time``, like the rest of the consumer, so that one virtual
+    clock can stand for all."""
     return datetime.fromtimestamp(time.time(), UTC)

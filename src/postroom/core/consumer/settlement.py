@@ -106,7 +106,8 @@ class Settlement:
             self._acknowledge(events)
 
     def _without_void(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
-        """Returns the events whose outcome counts. The others run again."""
+        """Returns the events whose outcome counts. The others began before the database was rewound: they are
+        recorded as interrupted and run again, unless that settles them."""
         if not self._in_flight.rewound:
             return events
         void = [event for event in events if event.void]
@@ -120,7 +121,8 @@ class Settlement:
         return [event for event in events if not event.void]
 
     def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
-        """Acknowledges events of one queue, and lets the next events of their keys run."""
+        """Acknowledges events of one queue, and lets the next events of their keys run. An event whose delivery is
+        invalid is acknowledged when it is redelivered."""
         held = [event.delivery for event in events if event.held]
         if held:
             self._session.ack(held)
@@ -136,7 +138,8 @@ class Settlement:
 
     def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
         """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
-        unsubscribed. With ``alone``, they will run in isolation. Returns the queues to feed."""
+        unsubscribed. Settles cancelled ones, and forgets those whose delivery is invalid. With ``alone``, they will
+        run in isolation. Returns the queues to feed."""
         held: dict[str, list[InFlightEvent]] = {}
         for event in events:
             if event.cancelled is not None:
@@ -208,7 +211,8 @@ class Settlement:
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.error, verdict))
 
     def crashed(self, event: InFlightEvent, how: str, seconds: float | None = None) -> None:
-        """Retries or buries an event that killed its executor. ``how`` completes the sentence "its executor …"."""
+        """Retries or buries an event that killed its executor, or settles it as cancelled if it was. ``how``
+        completes the sentence "its executor …"."""
         if event.cancelled is not None:
             self.cancelled(event, event.cancelled, ", and its process was killed, because it did not end")
             return
@@ -218,14 +222,15 @@ class Settlement:
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
 
     def cut_short(self, events: Sequence[InFlightEvent], why: str, seconds: float | None = None) -> None:
-        """Records that events of one queue have run without an outcome. It does not settle them."""
+        """Records in the history that events of one queue were interrupted, except cancelled ones. It settles
+        none."""
         if uncancelled := [event.delivery for event in events if event.cancelled is None]:
             self._log.interrupted(uncancelled, why, seconds)
 
     def interrupted(self, event: InFlightEvent, how: str, seconds: float | None = None, why: str = "") -> None:
-        """Counts a crash for an event whose queue ``records_starts``. Unless that settles the event, pass it to
-        ``wait_again``: its worker then learns of the crash at once, and not after all the events that wait in the
-        broker. ``why`` replaces ``how`` in the history."""
+        """Counts a crash for an event whose queue ``records_starts``, and settles it if it was cancelled or has
+        reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its worker learns of the crash at once.
+        ``how`` completes the sentence "its executor …", and ``why`` replaces that sentence in the history."""
         message = event.delivery.message
         crashes = h.number(message.headers, h.CRASHES) + 1
         if event.cancelled is not None or crashes >= self.limits(event).max_crashes:
@@ -276,11 +281,13 @@ class Settlement:
         self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=h.number(headers, h.PUT_OFF) + 1), delay))
 
     def expect_back(self, delay: float) -> None:
-        """Records that an event which is ready to run has been put aside for ``delay`` seconds."""
+        """Extends ``postponed_until`` to ``delay`` seconds from now, so that ``--until-empty`` waits for a postponed
+        event."""
         self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
 
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
-        """Returns unstarted events to the broker. A suspect is marked, so that any consumer isolates it."""
+        """Returns unstarted events to the broker. An unordered suspect is marked, so that any consumer isolates it.
+        An event whose start may have been recorded is replaced by a copy."""
         plain = []
         for event in events:
             order = self._order_of(event)
@@ -300,7 +307,8 @@ class Settlement:
             self._session.give_back([event.delivery for event in plain])
 
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
-        """Carries out the verdict. If the event is a request, sends the reply first."""
+        """Marks the event as settled, and acknowledges, reschedules or buries it as the verdict says. If the event is
+        a request, sends ``reply`` first."""
         event.state, event.verdict = InFlightState.SETTLED, verdict
         if reply is not None and h.REPLY_TO in event.delivery.message.headers:
             self.tasks.start(self._answer(event, verdict, reply))
@@ -334,8 +342,9 @@ class Settlement:
             self.tasks.start(self._replace(event, verdict))
 
     async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
-        """Reschedules or buries the event. If that raises, buries it without its headers. If that raises too, returns
-        it to the broker after a delay. No other event is affected."""
+        """Reschedules or buries the event. A burial calls its hooks first, and is postponed if it cannot be recorded.
+        If storing raises, buries the event without its headers, and if that raises too, returns it to the broker
+        after a delay."""
         delivery = event.delivery
         if isinstance(verdict, Bury) and (problem := await self._call_hooks(delivery, verdict.headers)):
             if event.delivery is delivery:  # otherwise its redelivery is being buried
@@ -376,8 +385,8 @@ class Settlement:
         return await self._session.bury(delivery, verdict.headers)
 
     async def _call_hooks(self, delivery: Delivery, headers: Headers) -> str:
-        """Has the extensions record the burial, and returns the problem if that fails. Then waits up to
-        ``HOOKS_TIMEOUT`` for the application's hooks, which keep running if the burial proceeds without them."""
+        """Has the built-in extensions record the burial, and then waits up to ``HOOKS_TIMEOUT`` for the application's
+        hooks, which may keep running. Returns why the recording has failed, or an empty string."""
         if self._hooks is None:
             return ""
         burial = asyncio.current_task()
@@ -405,11 +414,12 @@ class Settlement:
 
     @cached_property
     def _hurry(self) -> asyncio.Future[None]:
-        """Is done when burials must no longer wait for hooks."""
+        """A future that completes shortly before the consumer exits, when burials must no longer wait for hooks."""
         return asyncio.get_running_loop().create_future()
 
     def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
-        """Lets the event wait like a retry, so that it occupies no part of its queue's prefetch."""
+        """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
+        retry, and so occupies no part of its queue's prefetch."""
         later = policy.burial_postponed(verdict, self.moment().now)
         text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
         log.error(text, name(event.delivery), duration(later.delay), problem)
@@ -430,7 +440,8 @@ class Settlement:
             event.delivery.message.headers = headers
 
     async def note_starts(self, events: Sequence[InFlightEvent]) -> bool:
-        """Records at the broker that these events of one queue start. Returns False if they must not."""
+        """Records at the broker that these events of one queue start, and returns True. If a delivery is invalid or
+        the recording fails, returns False after a short delay, and they must not start."""
         if all(event.held for event in events) and await self._session.note_starts(
             [each.delivery for each in events]
         ):
@@ -456,7 +467,8 @@ class Settlement:
         await self.tasks.wait(seconds)
 
     async def finish_before_exit(self, seconds: float) -> None:
-        """Like ``finish``, but burials stop waiting for their hooks in time to be stored or postponed."""
+        """Waits up to ``seconds`` for the background tasks. For the last ``STORING_TIME``, burials no longer wait for
+        their hooks, so that they are stored or postponed in time."""
         await self.tasks.wait(seconds - STORING_TIME)
         self._hurry.set_result(None)
         deadline = time.monotonic() + STORING_TIME

@@ -56,7 +56,7 @@ class Status:
         self._able: dict[str, float] = {}  # when an executor was last seen to be ready, by the queue's name
 
     async def run(self) -> None:
-        """Keeps the reports up to date, until it is cancelled."""
+        """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
         await asyncio.gather(self._watch_queues(), self._watch_disks(), self._memory.run())
 
     async def _watch_disks(self) -> None:
@@ -81,7 +81,8 @@ class Status:
                     executor.send(GetStacks())
 
     def healthy(self) -> bool:
-        """Returns False only if a restart could help. An idle consumer is healthy, even during a broker outage."""
+        """Returns whether the watchdog is active and no queue is starved, so False only if a restart could help. An
+        idle consumer is healthy, even during a broker outage."""
         return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._queues))
 
     def reports(self) -> list[WorkerReport]:

@@ -55,7 +55,10 @@ class TimeLimits:
         self._over: dict[int, set[InFlightEvent]] = {}  # by pid: events past their hard limit at the last check
 
     def enforce(self, executor: ExecutorProcess) -> None:
-        """Checks the running events of one executor. The pool calls this ten times a second."""
+        """Enforces the time limits in one executor: logs the stacks at half of an event's limit, interrupts the
+        worker at the limit or on a cancellation, and ends the executor at the hard limit. Also ends an executor that
+        starts no events, or holds a key that is about to move to another consumer. The pool calls this ten times a
+        second."""
         self._warned = {event for event in self._warned if event.state is InFlightState.RUNNING}
         if self._stop_disconnected(executor):
             return
@@ -114,8 +117,9 @@ class TimeLimits:
         return True
 
     def _stands_still(self, executor: ExecutorProcess, running: list[Busy], on_loop: bool) -> bool:
-        """Returns whether the executor's event loop, or else its threads, hold events but start none, in which case
-        no time limit applies. A signal may have stopped the process, or a callback may block the loop."""
+        """Counts a check, and returns whether the executor has held events without running any for
+        ``MAX_IDLE_CHECKS``. It looks at the async events if ``on_loop``, and otherwise at the synchronous ones. No
+        time limit covers a process that a signal has stopped, or a loop that a callback blocks."""
         before, looks = self._oldest.pop((executor.pid, on_loop), (None, 0))
         if any(busy.queue.kind.is_async == on_loop for busy in running):
             return False
@@ -126,8 +130,9 @@ class TimeLimits:
         return oldest is not None
 
     def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
-        """Kills the executor. If it also runs events that are within their limits, these first get ``kill_after``
-        seconds to finish, unless the publisher has set the hard limit."""
+        """Marks the events in ``over`` as overdue, and kills the executor. With ``neighbours``, it also runs events
+        within their limits, which first get ``kill_after`` seconds to finish, unless an overdue event has a hard
+        limit of its own."""
         executor.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
         was_stopping = executor.stopping
         executor.end()

@@ -17,8 +17,9 @@ INTERVAL: Final = 60.0
 
 
 async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served: Collection[str]) -> None:
-    """Checks the queues whose names have one of these prefixes, once a minute until it is cancelled. RabbitMQ lists
-    its queues only through its management API."""
+    """Warns about queues with one of these prefixes that have ready events and no consumer, except those in
+    ``served``. Checks once a minute until it is cancelled. RabbitMQ lists its queues only through its management
+    API."""
     warned: set[str] = set()
     await asyncio.sleep(FIRST_LOOK)
     while True:

@@ -47,7 +47,7 @@ class Finished(Struct, frozen=True):
 
 
 async def in_time(connecting: Awaitable[None], broker: Broker) -> None:
-    """Awaits the first connection to the broker, but raises BrokerError instead of letting it try for ever."""
+    """Awaits the first connection to the broker, and raises BrokerError if it takes over ``PATIENCE`` seconds."""
     try:
         async with asyncio.timeout(PATIENCE):
             await connecting
@@ -77,7 +77,8 @@ class UntilEmpty:
         self._drain_outboxes = drain_outboxes
 
     async def wait(self) -> str:
-        """Returns an empty string when nothing is ready or running, or else the reason for giving up."""
+        """Waits until nothing is ready or running, and returns an empty string. Returns the reason instead if the
+        queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
         progressed = reported = time.monotonic()
         before: Finished | Unfinished | None = None
         turns, ready = self._deliveries.turns, math.inf
@@ -126,8 +127,8 @@ class UntilEmpty:
         return self._in_consumer() or in_broker
 
     def _in_consumer(self) -> Unfinished | None:
-        """Returns what this consumer has yet to do. An ordered event that waits for its retry does not count, and nor
-        do those behind it."""
+        """Returns the work that this consumer has yet to do, or None. An ordered event that awaits its retry does not
+        count, and nor do the events behind it."""
         deliveries, queues = self._deliveries, self._deliveries.queues.values()
         if running := {event.delivery.queue for event in deliveries.in_flight.running()}:
             return Unfinished(f"events of {in_short(sorted(running))} are running", work=True)
@@ -149,7 +150,9 @@ class UntilEmpty:
         return None
 
     async def _in_broker(self, names: list[str]) -> Finished | Unfinished:
-        """Counts the ready events. Raises BrokerError."""
+        """Returns ``Unfinished`` if these queues have ready events that could run here. Otherwise returns
+        ``Finished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
+        BrokerError."""
         queues = self._deliveries.queues
         problems = [f"the worker of {name} cannot start" for name in names if not queues[name].executors]
         names = [name for name in names if queues[name].executors]

@@ -35,7 +35,8 @@ class Watchdog:
         self._checked = time.monotonic()
 
     def begin(self) -> None:
-        """Starts the time within which the first check is due. Connecting may have taken any time."""
+        """Resets the time of the last check to now, so that a slow connection does not make the watchdog seem
+        stuck."""
         self._checked = time.monotonic()
 
     async def run(self) -> None:

@@ -158,7 +158,8 @@ class WorkerTasks:
         )
 
     async def _attempt_batch(self, items: list[Item], slot: Slot) -> None:
-        """Consumes a batch. If it fails, its halves are queued as the next batches, and so get tasks of their own."""
+        """Decodes and consumes a batch, and reports the outcomes. An event that cannot be decoded fails alone. If the
+        batch fails, its halves are queued as the next batches, and so get tasks of their own."""
         report, runner = self._report, self._runner
         report.scoreboard.mark_all([item.place for item in items], RUNNING)
         good: list[Opened] = []
@@ -191,7 +192,8 @@ def _cancel(task: "asyncio.Task[None]", statements: StatementScope) -> None:
 
 
 def _cause(error: BaseException, why: BaseException | None) -> BaseException:
-    """Returns the exception to report for a worker's ``error``. ``why`` its slot has cancelled it, if so."""
+    """Returns the exception to report for a worker's ``error``. A CancelledError is replaced by ``why``, the
+    exception for which the slot has cancelled the task. Without one, it gets a message if it has none."""
     if isinstance(error, asyncio.CancelledError):
         if why is not None:
             return why.with_traceback(error.__traceback__)

@@ -28,14 +28,15 @@ def listeners() -> list[Extension]:
 
 
 def record(queue: str, message: Message) -> list[BaseException]:
-    """Calls the hooks of the built-in extensions, and returns what they have raised. The message has the headers of
-    the dead letter."""
+    """Calls the built-in extensions' ``on_buried`` hooks, and returns what they have raised. The message has the
+    headers of the dead letter."""
     return _errors_of([partial(_call, each.on_buried, queue, message) for each in recorders(queue, message.headers)])
 
 
 def notify(queue: str, message: Message, lifespans: Lifespans, crashed: bool = False) -> list[BaseException]:
-    """Calls the application's hooks after its lifespans have started, and returns what they have raised.
-    ``crashed``: the event has just killed its executor, so the ``on_crash`` hooks are called first."""
+    """Starts the lifespans and calls the application's ``on_buried`` hooks, if it has any. With ``crashed``, which
+    means that the event has just killed its executor, calls the ``on_crash`` hooks first. Returns all exceptions that
+    were raised."""
     on_crash = current().extensions.select(Extension.on_crash) if crashed else []
     calls: list[Callable[[], None]] = [partial(_call, each.on_crash, queue, message) for each in on_crash]
     if installed := listeners():
@@ -54,7 +55,7 @@ def _errors_of(calls: Sequence[Callable[[], None]]) -> list[BaseException]:
 
 
 def _call(hook: Callable[[str, Message], None], queue: str, message: Message) -> None:
-    """Calls a hook in a context of its own."""
+    """Calls a hook inside the extensions' ``around_burial``, in a copy of the current context."""
 
     def surrounded() -> None:
         with entered([each.around_burial for each in current().extensions.select(Extension.around_burial)]):

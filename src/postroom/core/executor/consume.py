@@ -94,7 +94,8 @@ def begin_part(report: OutcomeReport, part: list[Opened], restart_time_limit: Ca
 
 
 def marking_done(report: OutcomeReport, part: list[Opened]) -> AbstractContextManager[None]:
-    """Within the block, ``Event.done`` marks these events as finished on the scoreboard, which survives a crash."""
+    """Returns a context manager in which ``Event.done`` marks these events as finished on the scoreboard, which
+    survives a crash. It does nothing for a worker with ``once``."""
     if report.runner.options.once:  # a failure rolls back what the worker has done
         return nullcontext()
     places: dict[int, int] = {}  # by the identity of the ``Event``, because a batch may have the same id twice
@@ -111,8 +112,9 @@ def marking_done(report: OutcomeReport, part: list[Opened]) -> AbstractContextMa
 def end_part(
     report: OutcomeReport, part: list[Opened], error: BaseException | None, started: float, idle: bool
 ) -> list[list[Opened]]:
-    """Reports the outcome of a batch, or of a part of one. If several events have failed together, returns the two
-    halves of those that the worker has not marked as done, which must run again."""
+    """Reports the outcome of a batch, or of a part of one, and returns the parts that must run again. If several
+    events have failed together, these are the halves of those that the worker has not marked as done. ``idle`` means
+    that no other event waits."""
     places = [item.place for item, _, _ in part]
     if error is None:
         report.scoreboard.mark_all(places, FINISHED)
@@ -139,7 +141,8 @@ def _open(runner: QueueRunner, items: list[Item], good: list[Opened]) -> None:
 
 
 def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> tuple[T | None, BaseException | None]:
-    """Calls ``act`` within the slot's time limit. Returns its result and its exception, one of which is None."""
+    """Calls ``act`` within the time limit of the event at ``place``. Returns its result and any exception that it
+    raised."""
     result: T | None = None
     error: BaseException | None = None
     try:

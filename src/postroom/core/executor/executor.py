@@ -94,7 +94,8 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
 
 
 def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.WorkerLog) -> None:
-    """Makes the copies that the consumer asks for, and then runs workers or hooks. Each copy continues here."""
+    """Forks as often as the consumer asks, and then runs workers or hooks until it is told to stop. Each forked
+    process continues here."""
     while isinstance(message := next(channel.inbox), Fork):
         channel = _forked(channel, message, declared, start)
     channel.expects_fork = False
@@ -176,7 +177,8 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
 
 
 def drain_unused_outbox() -> None:
-    """Starts publishing leftover rows of the outbox if its database may be the broker too, which has no relay."""
+    """Starts a thread that publishes leftover outbox rows, if the outbox's database may be the broker too. Such an
+    outbox has no relay."""
     configured = settings()
     if may_join_transactions(configured.broker) and (configured.outbox is not None or current().database is not None):
         from postroom.core.relay.unused_outbox import publish_unused  # most executors do not need it
@@ -195,8 +197,8 @@ def _prepare_process() -> None:
 
 
 def _bind_to_consumer() -> None:
-    """Lets the consumer ask for stacks. The process dies with its consumer, even while C code runs and the closed
-    socket goes unnoticed."""
+    """Registers the signal that dumps all stacks, and has the kernel kill this process when its consumer dies. That
+    works even while C code runs and the closed socket goes unnoticed."""
     faulthandler.register(STACKS, all_threads=True, chain=False)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -234,14 +236,15 @@ def declare(start: Start) -> Declared:
 
 
 def before_serving(named: Sequence[str]) -> bool:
-    """Calls the extensions' hook for the named queues, or else for all. Returns whether any wants announcements."""
+    """Calls the extensions' ``before_serving`` for the named queues, or else for all. Returns whether any extension
+    wants its ``on_consumer`` called."""
     queues = named or list(registry.assignments())
     wanted = [each.before_serving(queues) for each in current().extensions.select(Extension.before_serving)]
     return any(wanted)
 
 
 def around_serving(queues: Sequence[str]) -> ExitStack:
-    """Enters what the extensions put around the work for these queues."""
+    """Enters the extensions' ``around_serving`` for these queues, and returns the stack that exits them."""
     extensions = current().extensions.select(Extension.around_serving)
     return entered([partial(each.around_serving, queues) for each in extensions])
 
@@ -292,9 +295,9 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
 def _started(
     inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog, stops: ExitStack
 ) -> tuple[list[Started], int | None]:
-    """Starts the lifespans, and the workers of the queues that the consumer names. Returns all workers or none, and
-    the most threads for them. ``stops`` gets what must be stopped at the end. An executor that runs the hooks for
-    dead letters stays in this function until it is stopped."""
+    """Starts the lifespans, and the workers of the queues that the consumer names. Returns the workers and the limit
+    on their threads, or no workers if they cannot start or the executor is stopped first. Pushes their cleanup onto
+    ``stops``. Meanwhile it answers requests to call hooks, so an executor for hooks stays here."""
     started: dict[str, Started] = {}
 
     def give_up(reason: str) -> None:
@@ -367,8 +370,9 @@ def _needs_relay() -> bool:
 
 
 def _start(assignment: Assignment, threads: int | None) -> Started:
-    """Starts a worker. A class with ``__init__``, ``start`` or ``stop`` may use objects that are bound to one
-    thread. So it gets a thread of its own, unless it is async or all workers run on the main thread."""
+    """Starts a worker, and returns its runner and its own thread, if any. A class with ``__init__``, ``start`` or
+    ``stop`` may use objects that are bound to one thread. So it gets one, unless it is async or all workers run on
+    the main thread."""
     target = assignment.target
     has_hooks = isinstance(target, type) and any(
         getattr(target, hook) not in (getattr(Worker, hook), getattr(BatchWorker, hook))

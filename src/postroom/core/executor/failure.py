@@ -47,7 +47,8 @@ def failure(
     rules: Mapping[type[Exception], RetryRule],
     checkpointed: bool,
 ) -> Failed:
-    """Returns the outcome of an attempt that raised ``error`` after ``seconds``. Never raises, although reading an
+    """Returns the outcome of an attempt that raised ``error`` after ``seconds``, with the overrides of the matching
+    retry rule. ``checkpointed`` means that the attempt has stored progress. Never raises, although reading an
     exception runs the application's code."""
     try:
         signals = (kind for signal, kind in _KINDS.items() if isinstance(error, signal))

@@ -66,7 +66,8 @@ def _descriptors() -> Iterator[tuple[int, Path, int]]:
 
 
 def _is_harmless(fd: int, path: Path, mode: int) -> bool:
-    """Returns whether copies can share this descriptor, such as a socket for statsd, or can open their own."""
+    """Returns whether forked processes can share this descriptor or open their own: it is a datagram socket, a
+    stateless device, or a file that can be reopened."""
     if stat.S_ISSOCK(mode):
         with socket.socket(fileno=os.dup(fd)) as its:
             return its.type == socket.SOCK_DGRAM
@@ -76,13 +77,14 @@ def _is_harmless(fd: int, path: Path, mode: int) -> bool:
 
 
 def _can_be_reopened(fd: int, mode: int) -> bool:
-    """A file that is both read and written, as by SQLite, has state in the process that uses it."""
+    """Returns whether the descriptor is a regular file that is open only for reading or only for writing. A file that
+    is both read and written, as by SQLite, has state in the process that uses it."""
     return stat.S_ISREG(mode) and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDWR
 
 
 def _reopen_files() -> None:
-    """Gives this process its own position in each open file, and its own ``flock``. A log may have been rotated since
-    the import, so it is opened by its name."""
+    """Reopens the read-only and write-only files, so that this process has its own position and ``flock`` in each. A
+    file that is appended to is opened by its name, because it may be a log that was rotated since the import."""
     for fd, path, mode in _descriptors():
         if _can_be_reopened(fd, mode):
             flags = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
@@ -97,7 +99,7 @@ def _reopen_files() -> None:
 
 
 def _renew_state() -> None:
-    """Recomputes what a new process would not share with an older one."""
+    """Reseeds NumPy's random generator, and recomputes when timed log files rotate, as a new process would."""
     if (numpy_random := sys.modules.get("numpy.random")) is not None:
         numpy_random.seed()  # Python does this only for its own generator
     if (handlers := sys.modules.get("logging.handlers")) is not None:
@@ -132,7 +134,8 @@ def _has_native_threads() -> bool:
 
 
 def fork(template: bool, foreground: bool) -> bool:
-    """Creates a copy of this process, and returns whether this is the copy. Raises OSError.
+    """Forks this process, and returns True in the copy and False in the original. The copy is named as a template if
+    ``template``, and leads a process group unless ``foreground``. Raises OSError.
 
     The copy's parent exits at once. So the consumer adopts the copy, and learns of its exit as of any executor's.
     """

@@ -31,8 +31,9 @@ def listen(queue: str, listener: Listener) -> None:
 
 
 def _wrap_logging() -> None:
-    """Wraps two methods of ``logging``. A handler of our own would miss the loggers that do not propagate and the
-    filters of other handlers, and would turn ``basicConfig`` off."""
+    """Patches ``Logger.callHandlers`` and ``Handler.handle`` to keep each record that a handler accepts, or that has
+    no handler. A handler of our own would miss the loggers that do not propagate and the filters of other handlers,
+    and would turn ``basicConfig`` off."""
     call_handlers, handle = logging.Logger.callHandlers, logging.Handler.handle
 
     def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:

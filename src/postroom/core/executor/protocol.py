@@ -446,8 +446,8 @@ class Scoreboard:
         return now
 
     def restart(self, slot: int, limit: float | None, margin: float | None = None) -> None:
-        """Starts the time of the slot's event again. ``limit`` replaces its usual time limit, and ``margin`` the
-        seconds from there to its hard limit."""
+        """Resets the start time of the slot's event to now. ``limit`` replaces its usual time limit. Together with
+        ``limit``, ``margin`` replaces the seconds from there to the hard limit."""
         now = time.monotonic()
         if limit is not None:
             self._times[7 * slot + 6] = -1.0 if margin is None else margin
@@ -455,11 +455,13 @@ class Scoreboard:
         self._times[7 * slot + 1] = now
 
     def limit(self, slot: int, since: float, usual: float | None) -> float | None:
-        """Returns the time limit of the event that started in this slot at the time ``since``."""
+        """Returns the time limit that the executor has set for the event that started in this slot at the time
+        ``since``, or else ``usual``."""
         return self._times[7 * slot + 2] if self._times[7 * slot + 3] == since else usual
 
     def margin(self, slot: int, since: float, usual: float | None) -> float | None:
-        """Returns the seconds from that time limit to the hard one."""
+        """Returns the seconds from the soft to the hard limit that the executor has set for the event that started in
+        this slot at the time ``since``, or else ``usual``."""
         margin = self._times[7 * slot + 6]
         return margin if self._times[7 * slot + 3] == since and margin >= 0 else usual
 

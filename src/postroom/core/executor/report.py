@@ -65,7 +65,8 @@ class OutcomeReport:
     def settle(
         self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
     ) -> None:
-        """Reports the outcome of one event: its ``error``, its ``reply``, or plain success."""
+        """Reports the outcome of one event: its ``error``, its ``reply``, or plain success, which may be buffered
+        unless ``idle``. A recalled event is given back instead. ``started`` is a monotonic time."""
         seconds, place = time.monotonic() - started, item.place
         if error is not None:
             if isinstance(error, Recalled):
@@ -87,8 +88,8 @@ class OutcomeReport:
             self.done([place], seconds, idle)
 
     def done(self, places: list[int], seconds: float, idle: bool) -> None:
-        """Reports successes that are already marked on the scoreboard. They are buffered unless no other event waits
-        (``idle``), because the broker acknowledges several events at the cost of one."""
+        """Buffers successes that are already marked on the scoreboard, and sends the buffer if it is full or no other
+        event waits (``idle``). The broker acknowledges several events at the cost of one."""
         with self._lock:
             if seconds >= SLOW_EVENT:  # alone, so that the log can say how long it took
                 self._close_group()

@@ -84,8 +84,8 @@ class QueueRunner:
         """The functions to call about once a second, on a thread that runs no worker."""
 
     def compose(self) -> None:
-        """Wraps the worker in the extensions for all queues, unless they are unchanged. Call it before each delivery,
-        because a worker may register middleware, or import Sentry's SDK, while it runs."""
+        """Rebuilds ``handler`` and ``around_delivery`` if the extensions have changed since the last call. Call it
+        before each delivery, because a worker may register middleware, or import Sentry's SDK, while it runs."""
         version = self._extensions.version()
         if version == self._version:
             return
@@ -107,12 +107,13 @@ class QueueRunner:
         return self.deliver_result(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
 
     def call(self, attempt: Attempt) -> Any:
-        """Makes this the running attempt of the current context, and calls the handler."""
+        """Makes ``attempt`` the running one of the current context, and returns what the handler returns for it."""
         running.set(attempt)
         return self.handler(attempt)
 
     def deliver_result(self, attempt: Attempt, returned: Any) -> bytes | None:
-        """Passes an awaited result to the extensions. Returns the reply if the event is a request."""
+        """Passes the worker's result to the extensions' ``on_result``. Returns it as JSON if the event is a request,
+        and otherwise None. Does nothing if the attempt has deferred its result."""
         if attempt.result_deferred:
             return None
         headers = attempt.messages[0].headers
@@ -121,7 +122,8 @@ class QueueRunner:
         return encoded(returned) if h.REPLY_TO in headers else None
 
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
-        """Returns the outcome of an event that has raised ``error``, after the extensions have seen it."""
+        """Returns the outcome of an event that has raised ``error``, with the retry options of its rule, attempt or
+        job. Passes it to the extensions' ``on_failure`` first."""
         attempt = running.get()
         own = attempt if attempt is not None and attempt.messages[0] is item else None
         its = self._assignment.for_event(item.headers)
@@ -140,8 +142,8 @@ class QueueRunner:
         return bool(item.headers) and not self._extensions.headers.isdisjoint(item.headers)
 
     def open(self, item: Item) -> Any:
-        """Returns the payload of an event that may run. Raises Expired, Unsupported, Undecodable, and whatever an
-        extension's ``admit`` or the application's own decoding raises."""
+        """Checks that the event may run, and returns its decoded payload. Raises Expired, Unsupported, Undecodable,
+        and whatever an extension's ``admit`` or the application's own decoding raises."""
         headers, admitting = item.headers, self._admitting
         if headers:
             self._check(item)
@@ -196,7 +198,8 @@ class QueueRunner:
             self._set_up(self._worker.stop)
 
     def _set_up(self, method: Callable[[], Any]) -> Any:
-        """Calls the constructor, ``start`` or ``stop`` of a worker class. That of an async one runs on the loop."""
+        """Calls the constructor, ``start`` or ``stop`` of a worker class inside ``around_start``, and returns the
+        result. For an async worker, the call runs on the event loop."""
 
         def call() -> Any:
             with around_start():
@@ -221,7 +224,8 @@ def _upgraded(queue: Queue[Any], body: bytes, version: int) -> Any:
 
 
 def around_start() -> AbstractContextManager[object]:
-    """Enters what the extensions put around the start and the stop of a worker class or a lifespan."""
+    """Enters the extensions' ``around_start``, and returns a context manager that exits them. It surrounds the start
+    and the stop of a worker class or a lifespan."""
     return entered([each.around_start for each in current().extensions.select(Extension.around_start)])
 
 
@@ -238,9 +242,9 @@ os.register_at_fork(after_in_child=_forked)
 
 
 def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
-    """Returns the handler for a worker, which may fork. If a child returns, it ends here, as a script does: with
-    status 0, with that of ``sys.exit``, or with a traceback and status 1. Transactions, connections and the event
-    belong to its parent."""
+    """Returns a handler that calls the worker with the attempt's payload, and refuses a coroutine or generator as its
+    result. If the worker forks and the child returns or raises, the child exits as a script would, because
+    transactions, connections and the event belong to its parent."""
     forks = _forks
 
     def consume(attempt: Attempt) -> Any:

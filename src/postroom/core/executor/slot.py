@@ -40,13 +40,14 @@ class Slot:
         self._unheeded: tuple[float, float] | None = None
 
     def begin(self) -> None:
-        """Makes the database statements of the current context those of the next event or batch. An application
-        without a database need not call it."""
+        """Creates the statement scope of the next event or batch in the current context, so that an interruption can
+        cancel its database statements. An application without a database need not call it."""
         self.statements = statements.StatementScope()
         statements.scope.set(self.statements)
 
     def arm(self, place: int) -> None:
-        """Marks the event as running on the calling thread, and starts its time limit. Raises Recalled."""
+        """Marks the event at ``place`` as running on the calling thread, and starts its time limit. Raises Recalled
+        if the consumer has asked for the event back."""
         self._thread = threading.get_ident()
         self._fired, self._cancelled, self._error = None, None, TimeLimitReached
         self.started = self._scoreboard.occupy(self._slot, place)
@@ -75,7 +76,8 @@ class Slot:
         return self._fired
 
     def interruption(self) -> BaseException | None:
-        """Returns why ``enforce`` has interrupted the worker, if it has. A time limit counts until ``restart``."""
+        """Returns the exception with which ``enforce`` has interrupted the worker, or None. ``restart`` clears that
+        of a time limit, but not that of a cancellation."""
         return self._cancelled or self._fired
 
     @property
@@ -101,8 +103,9 @@ class Slot:
             self.interrupt()
 
     def unblock(self) -> None:
-        """Cancels the statements of a worker on the main thread if ``enforce`` has not run since the previous call.
-        A driver that waits in C, as sqlite3 and psycopg2 do, keeps the signal's handler from running."""
+        """Cancels the database statements of a worker on the main thread, if the same interruption was already
+        pending at the previous call. A driver that waits in C, as sqlite3 and psycopg2 do, keeps the signal's handler
+        from running."""
         if self._thread != threading.main_thread().ident:
             return
         with self._lock:
@@ -111,7 +114,8 @@ class Slot:
                 self.statements.cancel()
 
     def _due(self) -> tuple[float, float] | None:
-        """Returns the event's start time and the reason to interrupt it, if that has yet to be done."""
+        """Returns the event's start time and the reason for a pending interruption, which is the exceeded limit or
+        ``CANCELLED``. Returns None if there is none, or if it has been raised already."""
         place, since = self._scoreboard.occupant(self._slot)
         if not self._armed or not place or isinstance(self._fired, EventCancelled):
             return None

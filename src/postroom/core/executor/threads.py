@@ -49,9 +49,9 @@ class ThreadPool:
         return self.threads[-1]
 
     def acquire(self, queue: "QueueThreads") -> WorkerThread | None:
-        """Returns a thread for the queue. If all are busy, returns None, and ``release`` hands the queue one later.
-
-        A worker may have created objects that are bound to a thread, so it prefers one on which it has run before."""
+        """Returns an idle or new thread for the queue. If all are busy, returns None, and ``release`` hands the queue
+        one later. It prefers a thread that last ran this queue, because its worker may have created objects that are
+        bound to it."""
         thread = next((thread for thread, last in reversed(self._idle.items()) if last is queue), None)
         if thread is None and self._idle and self._started >= (self._limit or KEPT_THREADS):
             thread = next(iter(self._idle))
@@ -125,7 +125,8 @@ class QueueThreads:
                 consume_one(report, job, slot, not jobs)
 
     def _leave(self, thread: WorkerThread, job: Job | None) -> bool:
-        """Releases the thread and puts its ``job`` back, unless it is still needed. Returns whether it did."""
+        """Releases the thread and puts ``job`` back, if the queue has more threads than slots or no job is left.
+        Returns whether it did."""
         with self._pool.lock:
             if self._active <= self._slots and (job is not None or self._jobs):
                 return False

@@ -23,7 +23,9 @@ _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__)  # noqa: PTH120
 
 
 def log_to_stderr(style: LogStyle) -> "WorkerLog":
-    """Installs the handler. Call this before the application is imported, and ``WorkerLog.imported`` afterwards."""
+    """Adds a ``WorkerLog`` to the root logger and returns it. Also makes stdout line-buffered, and patches
+    ``basicConfig`` to remove the handler. Call this before the application is imported, and ``WorkerLog.imported``
+    afterwards."""
     log = WorkerLog(style)
     logging.root.addHandler(log)
     if isinstance(sys.stdout, io.TextIOWrapper):  # what a worker prints is there when it happens, not 8 kB later
@@ -61,7 +63,8 @@ class WorkerLog(logging.StreamHandler[Any]):
         )
 
     def imported(self) -> None:
-        """Sets default levels and captures warnings, unless the application's import has configured logging."""
+        """Lowers the root logger's level to INFO, and logs warnings and the exceptions of threads, unless the
+        application's import has configured logging."""
         root = logging.root
         if root.handlers != [self]:
             return

@@ -82,7 +82,8 @@ class Workers:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
 
     def run(self, inbox: Iterator[Any]) -> None:
-        """Runs the events that arrive until it is told to stop, and then waits for those that are running."""
+        """Runs the events from ``inbox`` until a ``Stop``. Then gives back the unstarted ones, waits for the running
+        ones, and sends the remaining outcomes."""
         if self._main is None:
             exit_on_error(self._read, inbox)
         else:
@@ -182,7 +183,8 @@ def _short(text: str) -> str:
 
 
 def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
-    """Calls the extensions' housekeeping on a thread of its own, so that a slow database delays no event."""
+    """Calls the extensions' housekeeping functions once a second, for ever. It runs on a thread of its own, so that a
+    slow database delays no event."""
     while True:
         time.sleep(1.0)
         for maintain in maintenance:

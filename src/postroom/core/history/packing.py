@@ -27,7 +27,8 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterator[Segment]:
-    """Yields segments for attempts of one queue. With ``mergeable``, the last may be merged later if it is small."""
+    """Yields compressed segments for attempts of one queue, within ``MAX_ATTEMPTS`` and ``MAX_BYTES`` each. With
+    ``mergeable``, a small last segment is marked for merging."""
     for start in range(0, len(attempts), MAX_ATTEMPTS):
         part = attempts[start : start + MAX_ATTEMPTS]
         encoded = _encode(part)
@@ -42,8 +43,8 @@ def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterato
 
 
 def unpack(body: bytes, hint: str | None = None) -> list[RecordedAttempt]:
-    """Returns the attempts of a segment. With a ``hint``, it may leave out those that do not contain this text in
-    any case, which is several times faster. Raises BrokerError if the segment is damaged."""
+    """Returns the attempts of a segment. With a ``hint``, it may leave out those that do not contain this text,
+    ignoring case, which is several times faster. Raises BrokerError if the segment is damaged."""
     try:
         encoded = zlib.decompress(body)
         if hint and hint.isascii():
@@ -65,7 +66,7 @@ def parent_key(event_id: str) -> str:
 
 
 def kind_key(outcome: str | None, name: str | None) -> str:
-    """Returns the key for an outcome, a name or both. The key of an id is the id itself."""
+    """Returns the search key for an outcome, an event name or both."""
     return f"\0kind {outcome} {name}"
 
 
@@ -74,7 +75,8 @@ def hashed(key: str) -> bytes:
 
 
 def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
-    """Returns the hashes of the attempts' keys, by bucket."""
+    """Returns the sorted CRC-32 hashes of the attempts' search keys, as one byte string for each bucket. The keys are
+    the ids themselves, and those for outcomes, names, parents, field values and ``DETAILS``."""
     keys = {each.id for each in attempts}
     for outcome, name in {(each.outcome, each.name) for each in attempts}:
         keys |= {kind_key(outcome, None), kind_key(None, name), kind_key(outcome, name)}

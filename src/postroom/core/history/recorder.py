@@ -81,7 +81,8 @@ class Recorder:
     def record(
         self, events: Sequence[Delivery], seconds: float | None, outcome: str, error: str = "", traceback: str = ""
     ) -> None:
-        """Records attempts of one queue that have just ended, and took ``seconds`` each."""
+        """Buffers attempts of one queue that have just ended, and took ``seconds`` each. If the buffer is full, they
+        are dropped, and later stored as a gap."""
         queue, now, host, pid, release = events[0].queue, time.time(), self._host, self._pid, self.release
         kept, size = self.queues.get(queue, _NOTHING), ATTEMPT_BYTES * len(events)
         attempts = []
@@ -115,7 +116,8 @@ class Recorder:
             self._wake.set()
 
     def logged(self, queue: str, event_id: str, line: LogLine) -> None:
-        """Keeps a log line of a running event for its attempt. The executor limits their number."""
+        """Keeps a log line of a running event until its attempt is recorded. Beyond ``MAX_LOGGING`` events, the lines
+        of the oldest are dropped."""
         self._lines.setdefault((queue, event_id), []).append(line)
         if len(self._lines) > MAX_LOGGING:
             del self._lines[next(iter(self._lines))]
@@ -124,7 +126,7 @@ class Recorder:
         return HistoryProgress(self._added, self._written)
 
     def close(self, seconds: float) -> None:
-        """Writes what is buffered, and waits for that for up to ``seconds``."""
+        """Tells the thread to write what is buffered and end, and waits up to ``seconds`` for it."""
         self._stopping = True
         self._wake.set()
         self._thread.join(seconds)
@@ -151,7 +153,9 @@ class Recorder:
             self._wake.clear()
 
     def _pack(self, is_last: bool) -> None:
-        """Moves the buffered attempts into writes, each with the consumer's gap as it is after that write."""
+        """Packs the buffered attempts into pending writes, each with the consumer's gap as it is after that write.
+        ``is_last`` closes that gap. Drops the oldest writes beyond ``MAX_UNWRITTEN``, and records all losses as a
+        gap."""
         since, refused = self._packed_until, self._refused
         now = max(time.time(), since + 0.001)
         attempts: list[RecordedAttempt] = []
@@ -228,7 +232,8 @@ class Recorder:
         self._store.maintain()
 
     def _try(self, act: Callable[[], None]) -> bool:
-        """Returns whether ``act`` has succeeded, and otherwise logs a warning from time to time."""
+        """Calls ``act``, and returns whether it has succeeded. An exception is logged, at most once in
+        ``WARNING_INTERVAL``."""
         try:
             act()
         except Exception as error:  # nothing may end this thread, or affect an event

@@ -124,9 +124,9 @@ class HistoryStore:
         return sorted((gap for gap in concerned if gap.until >= since), key=attrgetter("since"))
 
     def erase(self, matches: Callable[[RecordedAttempt], bool], dry_run: bool = False) -> list[RecordedAttempt]:
-        """Removes the fields, payload, log, error and traceback of the attempts that ``matches`` selects among those
-        that have any, and returns these attempts as they were. That they have run stays on record. It also works if
-        the history has been turned off."""
+        """Removes the fields, payload, log, error and traceback of the attempts that have any and that ``matches``
+        selects. Returns these attempts as they were, and with ``dry_run`` changes nothing. That they have run stays
+        on record. It also works if the history has been turned off."""
         erased: list[RecordedAttempt] = []
         seen: set[int] = set()
         for _ in range(MAX_RESTARTS if self.keeps_details else 0):
@@ -162,7 +162,8 @@ class HistoryStore:
         return [segment for its in by_queue.values() for segment in packing.pack(its)]
 
     def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow]) -> float:
-        """See ``SegmentTables.append``."""
+        """Stores the segments and the gaps atomically. The first gap is the writer's own. Returns the ``since`` that
+        it had before, or 0, which shows whether earlier writes were lost."""
         return self._tables.append(segments, gaps, self.options.size)
 
     def maintain(self) -> None:
@@ -189,7 +190,9 @@ class HistoryStore:
         select: Callable[[list[RecordedAttempt]], list[RecordedAttempt]],
         limit: int,
     ) -> list[RecordedAttempt] | None:
-        """Returns the latest selected attempts of these segments, or None if one of them is gone."""
+        """Returns up to ``limit`` attempts that ``select`` keeps from the candidate segments, newest first, or None
+        if a segment is gone. Each candidate is an id, a queue and the end of its last attempt. ``hint`` is for
+        ``unpack``."""
         candidates.sort(key=itemgetter(2), reverse=True)
         found: list[RecordedAttempt] = []
         oldest = -math.inf  # the time that an attempt must reach to get into the full list
@@ -208,7 +211,7 @@ class HistoryStore:
     def _unpacked(
         self, ids: Sequence[int], hint: str | None = None
     ) -> Iterator[tuple[int, list[RecordedAttempt] | None]]:
-        """Yields the attempts of each segment, or None if it no longer exists."""
+        """Yields each segment's id with its attempts, or with None if the segment no longer exists."""
         for start in range(0, len(ids), 25):
             bodies = self._tables.bodies(page := ids[start : start + 25])
             for id in page:
@@ -278,7 +281,8 @@ def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
 
 
 def _revealed(attempt: RecordedAttempt, digest: str | None, value: str | None) -> RecordedAttempt:
-    """Replaces the digest that was searched for by its value, and removes the others."""
+    """Keeps only the attempt's fields that contain ``digest``, replaces their digests by the searched ``value``, and
+    returns the attempt."""
     attempt.fields = {path: [value or ""] for path, digests in attempt.fields.items() if digest in digests}
     return attempt
 

@@ -32,8 +32,8 @@ _watched: WeakKeyDictionary[Any, dict[int, _Wakes]] = WeakKeyDictionary()
 
 
 def wake_after_commit(transaction: Transaction) -> None:
-    """Arranges that the transaction's ``wakes`` are called when it ends. A blocking driver does not tell that, so
-    they are called only if it is psycopg in autocommit."""
+    """Arranges that the transaction's ``wakes`` are called when it ends. A blocking driver without SQLAlchemy does
+    not report that, so there they are called only for psycopg in autocommit, and at once."""
     connection, core, wakes = transaction.connection, transaction.core, transaction.wakes
     if (later := getattr(core, "after_real_commit", None)) is not None:  # in the transaction of ``once``
         later += wakes
@@ -119,7 +119,8 @@ def _listen_once(target: Any, name: str, listener: Callable[..., None]) -> None:
 
 
 def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
-    """Checks on the event loop whether the transaction has ended, less often with time. That sends nothing."""
+    """Polls ``is_open`` on the event loop, less often with time, and calls the ``wakes`` when the transaction has
+    ended or after ``WATCH_TIMEOUT``. It sends nothing to the database."""
     import asyncio
 
     key, loop, began = id(connection), asyncio.get_running_loop(), time.monotonic()

@@ -27,7 +27,8 @@ _uncommitted: Final[WeakKeyDictionary[Any, list[Uncommitted]]] = WeakKeyDictiona
 
 
 def write(connection: Any, queue: str, messages: Sequence[Message], delay: float) -> None:
-    """Writes the messages so that they are published when the caller commits. Raises as ``join_transaction``."""
+    """Writes the messages into the connection's transaction, so that they are published when the caller commits. With
+    SQLAlchemy, also remembers them as uncommitted. Raises as ``join_transaction``."""
 
     def act(transaction: Transaction) -> None:
         insert(transaction, queue, messages, delay)
@@ -45,7 +46,8 @@ def uncommitted_in_sqlalchemy(event_id: str) -> Uncommitted | None:
 
 
 def _open_in_sqlalchemy(transaction: Transaction) -> Any:
-    """Returns SQLAlchemy's transaction, or None. It has one in autocommit too, so the driver is asked."""
+    """Returns SQLAlchemy's open transaction, or None without SQLAlchemy or in autocommit. SQLAlchemy has a
+    transaction in autocommit too, so the driver is asked."""
     if transaction.core is None or is_in_transaction(transaction.core.connection.driver_connection) is False:
         return None
     return transaction.connection.get_transaction()
@@ -97,7 +99,8 @@ async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
 
 
 def is_async(connection: Any) -> bool:
-    """Returns whether only ``ajoin`` takes this connection."""
+    """Returns whether this is an async connection or session of SQLAlchemy, asyncpg or psycopg, which needs
+    ``ajoin``."""
     return (
         _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session", "AsyncConnection")
         or _is_of(connection, "asyncpg", "Connection")
@@ -172,7 +175,8 @@ def _of_driver(connection: Any) -> Transaction:
 
 
 def _of_async_driver(connection: Any) -> Transaction:
-    """Returns a transaction whose ``execute`` is a placeholder, which ``_lend`` replaces."""
+    """Returns a transaction for a connection of asyncpg or async psycopg. Its ``execute`` is a placeholder, which
+    ``_lend`` replaces."""
     return Transaction(
         ConnectionTarget.of(connection), Dialect("postgresql"), lambda *_: -1, connection=connection, is_async=True
     )

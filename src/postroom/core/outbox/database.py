@@ -115,7 +115,8 @@ class OutboxDatabase:
         return cls(name, connection, dialect, close)
 
     def close(self) -> None:
-        """Closes the connection. An error is only logged, because the connection is unusable in any case."""
+        """Restores the session's variables and closes the connection. An error is only logged, because the connection
+        is unusable in any case."""
         if self._session:
             # A pool gives the connection to the application.
             with suppress(OutboxError):
@@ -152,7 +153,7 @@ class OutboxDatabase:
         return trouble(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
 
     def refuse_lost_log(self) -> None:
-        """Raises OutboxError if ``in_lost_log`` is true."""
+        """Raises OutboxError if this is an SQLite file whose write-ahead log other containers cannot see."""
         if self.in_lost_log():
             raise OutboxError(f"database {self.name!r}: {trouble(self.file())}")
 
@@ -209,7 +210,7 @@ class OutboxDatabase:
         return [row(columns) for columns in rows]
 
     def rows_after(self, number: int, limit: int) -> list[Row]:
-        """Returns the next rows of all queues after the one with this id."""
+        """Returns up to ``limit`` rows of all queues whose id is above ``number``, in order."""
         columns = f"SELECT id, queue, published, meta, body FROM {OUTBOX}"  # noqa: S608
         return list(
             map(row, self.do(f"{columns} WHERE id > {self.dialect.mark} ORDER BY id LIMIT {limit}", [number]))
@@ -293,8 +294,9 @@ class OutboxDatabase:
 
     @contextmanager
     def _locked_by_file(self, queue: str, wait: bool) -> Iterator[bool]:
-        """Locks one byte of a file beside the database, which the system releases when the process ends. An in-memory
-        database needs only the lock among threads."""
+        """Holds the queue's lock on SQLite, and yields whether it has got it; with ``wait``, it blocks until then.
+        The lock is one byte of a file beside the database, which the system releases when the process ends. An
+        in-memory database needs only the lock among threads."""
         # A transaction would block all writers while the publish waits for the broker.
         database, place = self.file(), _lock_number(queue)
         mine = _threads.setdefault((database, place), threading.Lock())

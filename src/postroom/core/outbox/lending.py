@@ -33,7 +33,8 @@ async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Cal
 
 
 def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], act: Callable[[Execute], T]) -> T:
-    """Does what ``lend`` does, for blocking code that SQLAlchemy runs on an event loop, where it can ``wait``."""
+    """Calls ``act`` on another thread and runs its statements here with ``execute``, like ``lend``. It is for
+    blocking code that SQLAlchemy runs on an event loop, where ``wait`` blocks on an awaitable."""
     with closing(loan := _Loan(act)):
         while (request := wait(loan.next_request())) is not None:
             statement, values, answer = request

@@ -67,7 +67,7 @@ class Transaction(Struct):
 
 
 def described(queue: str, messages: Sequence[Message]) -> str:
-    """Names these events for a log line."""
+    """Returns a phrase for a log line, with the first event's id, the number of further events, and the queue."""
     more = f" (with {len(messages) - 1} more)" if len(messages) > 1 else ""
     return f"the event {messages[0].id}{more} for queue {queue!r}" if messages else f"no event for queue {queue!r}"
 

@@ -16,7 +16,8 @@ T = TypeVar("T")
 
 
 def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Decorates an async function that has the options ``outbox`` or ``connection``."""
+    """Decorates an async function so that it joins the transaction in which it is called, whichever task awaits it. A
+    call with ``outbox=False`` or a ``connection`` is left as it is."""
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
@@ -28,7 +29,8 @@ def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, 
 def in_callers_transaction(
     start: Callable[[], Coroutine[Any, Any, T]], options: Mapping[str, Any], name: str
 ) -> Coroutine[Any, Any, T]:
-    """Returns a coroutine that awaits ``start()``. Python uses ``name`` if it warns that nobody has awaited it."""
+    """Returns a coroutine that awaits ``start()`` in the caller's transaction, unless ``options`` has
+    ``outbox=False`` or a ``connection``. Python uses ``name`` if it warns that nobody has awaited it."""
     database = current().database
     joins = options.get("outbox", True) and options.get("connection") is None
     coroutine = database.for_task(start) if joins and database is not None else start()

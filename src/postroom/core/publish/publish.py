@@ -228,7 +228,7 @@ def _job_of(queue: Queue[Any], headers: Headers) -> str:
 
 
 def _with_parent(queue: Queue[Any], event_id: str | None, headers: Headers) -> Headers:
-    """Adds the running event to the headers of one that its worker publishes, and returns them. An event that is
+    """Adds the running event, if any, to the headers as the new event's parent, and returns them. An event that is
     published again with its own id, as by a worker that retries it itself, keeps its parent."""
     if (attempt := running.get()) is None:
         return headers
@@ -362,9 +362,9 @@ def _seconds(name: str, value: float | timedelta, queue: Queue[Any]) -> float:
 
 
 def refuse_async(name: str, twin: str, connection: Any) -> None:
-    """Raises PostroomError if the caller should await ``twin``: the connection is async, or there is none and an
-    event loop runs. A blocking connection of the caller's own may block the loop, and a listener of an async session
-    can wait without blocking it."""
+    """Raises PostroomError if the blocking function ``name`` was called where its async ``twin`` is needed: with an
+    async connection, or without a connection on a running event loop. A listener of an async session is exempt,
+    because it can wait without blocking the loop."""
     if connection is None:
         if (database := current().database) is None or not database.can_wait():
             refuse_on_a_loop(name, twin)
@@ -383,7 +383,8 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
 async def asend_messages(
     queue: str, messages: Sequence[Message], delay: float = 0.0, outbox: bool = True, connection: Any = None
 ) -> None:
-    """Calls ``send_messages`` from async code."""
+    """Sends the messages like ``send_messages``, in the calling task's transaction, without blocking the event
+    loop."""
     if connection is None and outbox and (database := current().database) is not None:
         await database.apublish(queue, messages, delay)
     else:
@@ -391,8 +392,8 @@ async def asend_messages(
 
 
 async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
-    """Calls a blocking function on another thread, as part of the calling task's transaction. The function receives
-    what it must pass on as ``connection``."""
+    """Calls the blocking ``act`` on another thread, and returns its result. ``act`` receives what it must pass on as
+    ``connection``. It joins that connection's transaction, or else the calling task's unless ``outbox`` is false."""
     if connection is not None:
         from postroom.core.outbox.connection import ajoin
 
@@ -411,8 +412,9 @@ def send_messages(
     using: str | None = None,
     connection: Any = None,
 ) -> None:
-    """Sends the messages through the transaction of ``connection`` or of the application's database, or else at
-    once."""
+    """Sends the messages through the transaction of ``connection`` or of the application's database, or at once if
+    there is none or ``outbox`` is false. Raises PostroomError if ``using``, ``outbox`` and ``connection``
+    conflict."""
     if serving() and connection is None:
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
         start(lambda: send_messages(queue, messages, delay, outbox, using, None), "postroom-destructor")
@@ -442,7 +444,8 @@ def send_messages(
 
 
 def publish_now(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
-    """Calls ``deliver`` inside the extensions' ``around_publish``. Raises NotPublished or PublishUnknown."""
+    """Publishes the messages at once with ``deliver``, inside the extensions' ``around_publish``. Raises NotPublished
+    or PublishUnknown."""
     surrounded(queue, messages, partial(deliver, queue, messages, delay, waited))
 
 

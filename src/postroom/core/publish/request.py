@@ -106,7 +106,8 @@ async def aqueue_json_request(
 
 
 def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
-    """Publishes a request at once, also in a transaction: its reply cannot be awaited before the commit."""
+    """Publishes a request, and has the broker complete the future ``reply``. It joins no transaction, because the
+    reply could not be awaited before the commit."""
     if serving():
         raise PostroomError(f"a destructor cannot wait for the reply to a request of queue {queue!r}")
     broker, longest = current().broker_for([message])

@@ -53,8 +53,8 @@ async def run(app: Any) -> AsyncIterator[State]:
 
 
 def observe(app: Any, running: Callable[[State], AbstractContextManager[None]]) -> None:
-    """Enters ``running`` for as long as a server or a test client runs the lifespan of a Starlette or FastAPI
-    application. Does nothing for other applications. Requests are not affected."""
+    """Patches a Starlette or FastAPI application so that ``running(state)`` is entered for as long as a server or a
+    test client runs its lifespan. Does nothing for other applications. Requests are not affected."""
     router: Any = getattr(app, "router", None)
     original: Any = getattr(router, "lifespan", None)
     if not inspect.iscoroutinefunction(original):

@@ -171,7 +171,8 @@ class AssignQueue(_OtherOptions, frozen=True):
     def assignment_for(
         self, target: Any, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()
     ) -> Assignment:
-        """Validates this declaration for a worker, without registering it. Raises DeclarationError."""
+        """Validates this declaration for the worker ``target``, and returns its assignment without registering it. A
+        queue that is only named is declared. Raises DeclarationError."""
         kind = _kind(target)
         queue = _queue_for(self.queue, target)
         _check(queue.name, kind, self)
@@ -309,7 +310,7 @@ def _kind_of_class(target: type) -> WorkerKind:
 
 
 def _check_arguments(called: Any, *event: None) -> None:
-    """Raises DeclarationError unless the function accepts exactly these positional arguments."""
+    """Raises DeclarationError unless ``called`` accepts as many positional arguments as ``event`` has."""
     # A decorator may supply the other arguments of the function that it wraps.
     declared = signature(called, follow_wrapped=False)
     try:
@@ -328,8 +329,8 @@ def _check_arguments(called: Any, *event: None) -> None:
 
 
 def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
-    """Returns the worker's queue, and declares it if only a new name is given. Raises DeclarationError if the payload
-    types of queue and worker differ."""
+    """Returns the worker's queue, and declares it if only a new name is given. A queue without a payload type gets
+    the worker's. Raises DeclarationError if the payload types of queue and worker differ."""
     wanted = _payload_type(target)
     known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
     if known is None or (isinstance(queue, str) and not known.place.conflicts_with(here())):
@@ -347,7 +348,8 @@ def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
 
 
 def _payload_type(target: Any) -> Any:
-    """Returns the payload type in the worker's annotations, or Any."""
+    """Returns the payload type in a function's first annotation or a class's generic base, or Any. Raises
+    DeclarationError if a function cannot take one argument, or its annotation cannot be resolved."""
     if not inspect.isclass(target):
         _check_arguments(target, None)
         first = next(iter(signature(target).parameters), "")

@@ -90,7 +90,8 @@ def complete(target: Any, queue: str) -> None:
 
 
 def name_instance(worker: object, queue: str) -> None:
-    """Sets ``queue_name`` on a new instance, because its class may be assigned to several queues."""
+    """Sets ``queue_name`` on a new instance, unless the application has set its own. The class's value is not enough,
+    because a class may be assigned to several queues."""
     if _has_our_name(type(worker)):
         vars(worker).setdefault("queue_name", queue)
 

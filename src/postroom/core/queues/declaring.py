@@ -56,8 +56,8 @@ def here() -> SourceLine:
 def expect(
     queue: str, option: str, value: object, kinds: type | UnionType, wanted: str, least: float | None = None
 ) -> None:
-    """Raises DeclarationError for a value of another type, such as text where a number belongs, and for a number
-    below ``least``."""
+    """Raises DeclarationError if the ``value`` of a queue's option is not an instance of ``kinds``, or is a number
+    below ``least``. ``wanted`` describes a valid value in the message."""
     if not isinstance(value, kinds):
         raise DeclarationError(f"queue {queue!r}: {option} is {value!r}; give {wanted}")
     if least is not None and isinstance(value, int | float) and not value >= least:
@@ -71,8 +71,8 @@ _options: dict[str, frozenset[str]] = {}
 
 
 def declares(what: str) -> Callable[[F], F]:
-    """Decorates the declaring function whose public name is ``what``. If it is given an option that belongs to
-    another declaring function or to another task queue, the error says what to write."""
+    """Returns a decorator for the declaring function whose public name is ``what``. If that function is given an
+    option of another declaring function or another task queue, the DeclarationError says what to write instead."""
 
     def decorate(declare: F) -> F:
         own = _options[what] = frozenset(signature(declare).parameters)
@@ -91,7 +91,8 @@ def declares(what: str) -> Callable[[F], F]:
 
 
 def _hint(what: str, option: str, value: object) -> str | None:
-    """Returns the end of the error for an option that ``what`` lacks, or None if nothing is known about it."""
+    """Returns advice to append to the error for an option that the declaring function ``what`` lacks, or None if
+    nothing is known about the option."""
     from postroom.base.text.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
 
     ours, own = our_option(option) or option, _options[what]
@@ -106,7 +107,7 @@ def _hint(what: str, option: str, value: object) -> str | None:
 
 
 def refuse_declaration(error: DeclarationError) -> None:
-    """Raises the error. If this process collects wrong declarations, stores it with the application's line."""
+    """Raises the error, or stores it with the application's line if this process collects wrong declarations."""
     errors = current().registry.errors
     if errors is None:
         raise error

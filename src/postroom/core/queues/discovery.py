@@ -51,8 +51,8 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
 
 
 def load_configured() -> None:
-    """Imports the application that the settings name, if they name one. A factory is not called, because the web
-    server or the test has called it with arguments of its own."""
+    """Imports the application that the settings name, if any, and loads the integrations. A factory is not called,
+    because the web server or the test has called it with arguments of its own."""
     app = current().configuration.app()
     if app is not None:
         load(app, calls_factory=False)
@@ -60,7 +60,9 @@ def load_configured() -> None:
 
 
 def _application(module: ModuleType, target: str) -> object:
-    """Returns the object that ``target`` names in the module, or what it returns if it is a factory."""
+    """Returns the object that ``target`` names in the module. Calls it and returns the result if it is a plain
+    function, or if ``target`` has parentheses. Raises DeclarationError if it is missing or the arguments do not
+    fit."""
     path, parenthesis, _ = target.partition("(")
     found: Any = module
     for name in path.split("."):

@@ -28,7 +28,8 @@ def managers_of(function: Callable[..., Any], decorator: str) -> Callable[..., A
 
 
 def is_a(kind: Callable[[Any], bool], function: Any) -> bool:
-    """Applies a test of ``inspect`` to a function, to the one behind its decorators, and to a callable's method."""
+    """Returns whether the predicate ``kind``, such as ``inspect.isgeneratorfunction``, holds for the function, for
+    the one behind its decorators, or for its ``__call__`` method."""
     return kind(function) or kind(inspect.unwrap(function)) or kind(type(function).__call__)
 
 

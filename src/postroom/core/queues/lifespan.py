@@ -53,13 +53,13 @@ class Lifespan(Generic[T]):
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """Runs a lifespan that is not async."""
+        """Runs a synchronous lifespan for the duration of the block, and provides what it yields as ``state``."""
         with self._create() as state, self._running(state):
             yield
 
     @asynccontextmanager
     async def arun(self) -> AsyncIterator[None]:
-        """Runs an async lifespan."""
+        """Runs an async lifespan for the duration of the block, and provides what it yields as ``state``."""
         async with self._create() as state:
             with self._running(state):
                 yield

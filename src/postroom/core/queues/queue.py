@@ -183,8 +183,8 @@ class Queue(Generic[P]):
         return body
 
     def for_job(self, job: str, payload: Any, options: Mapping[str, Any]) -> "Queue[Any]":
-        """Returns this queue as one of the jobs that share it sees it: with that job's payload type, retries and
-        version. The result is not registered. Raises DeclarationError."""
+        """Returns an unregistered copy of this shared queue for one of its jobs, with that job's payload type and
+        ``options``, such as its retries and version. Raises DeclarationError."""
         if not _NAME.fullmatch(job):
             raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
         own: Queue[Any] = copy.copy(self)
@@ -195,8 +195,8 @@ class Queue(Generic[P]):
         return own
 
     def check_named_by_job(self) -> None:
-        """Raises DeclarationError if the job that is being declared, and gives only this queue's name, is in another
-        file. A process that imports only the job would publish without the queue's options."""
+        """Raises DeclarationError if the job that is being declared gives only this queue's name, and the ``Queue``
+        is declared in another file. A process that imports only the job would publish without the queue's options."""
         job = here()
         if not self.is_implied and self.place.file != job.file:
             raise _only_named(self.name, self.place, job)
@@ -241,7 +241,7 @@ class Queue(Generic[P]):
             )
 
     def _keep_history(self, search_by: object, keep_details: object) -> None:
-        """Sets what the history keeps. Raises DeclarationError."""
+        """Validates and sets ``search_by`` and ``keep_details``. Raises DeclarationError."""
         if not isinstance(keep_details, bool):
             raise DeclarationError(f"queue {self.name!r}: keep_details is {keep_details!r}; give True or False")
         self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
@@ -277,7 +277,8 @@ QueueLike = Queue[Any] | HasQueue | str
 
 
 def _only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationError:
-    """Returns the error for a job that gives the name of a ``Queue`` which may not be declared when the job is."""
+    """Returns the error for a job that refers to a ``Queue`` only by its name, and so may lack its options. ``queue``
+    and ``job`` are the lines of their declarations."""
     variable = re.sub(r"^(?=\d)|\W", "_", name)
     return DeclarationError(
         f"queue {name!r} is declared as a Queue at {queue}, but the job at {job} gives only its name, and would lack "
@@ -287,7 +288,8 @@ def _only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationErr
 
 
 def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
-    """Converts a queue's ``search_by``. Raises DeclarationError."""
+    """Returns a queue's ``search_by`` as a tuple of paths. Raises DeclarationError if it is malformed, or names a
+    field that a dataclass or TypedDict payload lacks."""
     paths = [search_by] if isinstance(search_by, str) else search_by
     if (
         not isinstance(paths, list | tuple)
@@ -306,8 +308,8 @@ def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
 
 
 def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, unique: bool) -> Throttle | None:
-    """Converts a queue's ``limit``, ``rate`` and ``unique_by``. Returns None without them. Raises
-    DeclarationError."""
+    """Returns the ``Throttle`` for a queue's ``limit`` and ``rate``, or None without them. ``by_key`` applies them to
+    each key, and with ``unique`` the limit is 1 by default. Raises DeclarationError."""
     if limit is None and unique:
         limit = 1
     if limit is None and rate is None:
@@ -335,7 +337,8 @@ class PayloadKey:
         self.check(payload)
 
     def check(self, payload: Any) -> None:
-        """Raises DeclarationError if payloads of this type have no such field."""
+        """Raises DeclarationError if the key is neither a function nor a field name, or if the type ``payload`` is
+        known to lack that field."""
         if not isinstance(self._by, str):
             if not callable(self._by):
                 raise DeclarationError(

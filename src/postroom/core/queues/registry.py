@@ -34,7 +34,8 @@ def _of_shared_job(name: str) -> Queue[Any] | None:
 
 
 def find_assignment(queue: str) -> Assignment | None:
-    """Returns the worker of this queue. If none is known, the application's workers are imported first."""
+    """Returns the assignment of this queue's worker, or None. If none is known, the application's workers are
+    imported first."""
     registry = current().registry
     if queue not in registry.assignments:
         registry.import_workers()
@@ -47,5 +48,5 @@ def queues() -> list[Queue[Any]]:
 
 
 def assignments() -> dict[str, Assignment]:
-    """Returns the workers that are imported already, by the name of their queue."""
+    """Returns the assignments of the workers that are imported already, keyed and sorted by their queue's name."""
     return dict(sorted(current().registry.assignments.items()))

@@ -8,7 +8,8 @@ P = TypeVar("P")
 
 
 def _worker_num(threaded: bool = False, disable_timeout: bool = False, worker_num: int | None = None) -> int | None:
-    """Returns the only one of Zulip's arguments that has an effect in Postroom."""
+    """Accepts the arguments of Zulip's worker classes, and returns ``worker_num``, the only one that has an
+    effect."""
     return worker_num
 
 

@@ -68,8 +68,8 @@ class BackgroundRelay:
         self._thread.put(self._take_committed)
 
     def publish_here(self, database: OutboxDatabase, queue: str) -> None:
-        """Drains ``queue`` on the calling thread instead, for rows that no other connection can see, as inside a
-        test's transaction. Raises BrokerError and OutboxError."""
+        """Publishes and deletes all rows of ``queue`` on the calling thread, without the queue's lock. It is for rows
+        that no other connection can see, as inside a test's transaction. Raises BrokerError and OutboxError."""
         with self._publishing_here:  # threads of a live server see the rows of one another
             while rows := database.oldest(queue, PUBLISH_WINDOW):
                 _, failed = publish_rows(database, rows)
@@ -115,7 +115,8 @@ class BackgroundRelay:
         self._thread.put(self._end_pause)
 
     def _wait(self, begin: Callable[[], Callable[[], bool]], seconds: float) -> bool:
-        """Calls ``begin`` under the lock, and waits until the condition that it returns holds. False on a timeout."""
+        """Calls ``begin`` under the lock, and waits up to ``seconds`` until the condition that it returns holds.
+        Returns False on a timeout."""
         reached, until = gate(), time.monotonic() + seconds
         self._thread.put(lambda: self._awaited.append((begin(), reached, until)))
         while not reached.wait(min(STUCK_AFTER, until - time.monotonic())):

@@ -39,8 +39,9 @@ class QueueOperation(ABC):
 
     @abstractmethod
     def run(self) -> bool | None:
-        """Carries the operation out at once, and returns the answer to a cancellation. If earlier events remain in
-        the outbox, a publish raises NotPublished, and a cancellation BrokerError."""
+        """Carries the operation out at once, after waiting for the queue's events that this process has committed to
+        an outbox. Returns the answer to a cancellation. If those events are not published in time, a publish raises
+        NotPublished, and a cancellation BrokerError."""
 
     @abstractmethod
     def write(self, transaction: Transaction) -> bool:
@@ -52,7 +53,7 @@ class QueueOperation(ABC):
         add()
 
     def release(self) -> bool | None:
-        """Does what ``run`` does, without the hooks that ``join`` has called already."""
+        """Carries the operation out at once like ``run``, without the hooks that ``join`` has called already."""
         return self.run()
 
     def uncommitted(self) -> Uncommitted | None:
@@ -90,7 +91,8 @@ class _Publication(QueueOperation):
         return not self._messages
 
     def _wait_for_outbox(self) -> float:
-        """Waits until the queue's earlier events are published, and returns the seconds that this has taken."""
+        """Waits until the queue's events that this process has committed are published, and returns the seconds that
+        this has taken. Raises NotPublished after ``publish_timeout``."""
         began = time.monotonic()
         if not background_relay.of_process.settle(self.queue, publish_timeout()):
             raise NotPublished(

@@ -54,7 +54,8 @@ def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
 
 
 def _watch(source: Source, name: str, stopped: Callable[[float], bool]) -> None:
-    """Polls one outbox, records the relay's heartbeat there, and has a background relay drain its queues."""
+    """Polls one outbox until ``stopped``, records the heartbeat of the relay ``name`` there, and has a background
+    relay drain its queues. Reconnects after errors, and leaves a read-only database alone."""
     place = source.name, ""
     attempts = Attempts()
     publisher = BackgroundRelay(lambda _: source.open(), wait=False)

@@ -19,7 +19,7 @@ POLL_INTERVAL = 10.0
 
 
 def publish_unused() -> None:
-    """Starts a thread that drains such outboxes for as long as this process runs."""
+    """Starts a thread that keeps draining the outboxes of databases that are the broker too."""
     threading.Thread(target=_watch, name="postroom-unused-outbox", daemon=True).start()
 
 
@@ -35,7 +35,8 @@ def _watch() -> None:
 
 
 def _look(source: Source, relay: BackgroundRelay) -> bool:
-    """Passes the outbox's queues to the relay. Returns False if the broker is in another database."""
+    """Passes the outbox's queues to the relay, and ignores errors. Returns whether to keep polling it: False, without
+    passing any, if the broker is in another database."""
     # The consumer already reports what is wrong with the broker's database.
     with suppress(PostroomError), closing(source.open()) as database:
         if source.used:

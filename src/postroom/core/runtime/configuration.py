@@ -57,7 +57,9 @@ class Configuration:
         source: str,
         database: ApplicationDatabase | None = None,
     ) -> None:
-        """Replaces the application's settings. A framework also passes its database. Raises SettingsError."""
+        """Replaces the application's settings with ``given``, and tells future child processes. ``source`` names the
+        settings in messages, and relative paths start at ``base_dir``. A framework also passes its database. Raises
+        SettingsError."""
         if not isinstance(base_dir, str | os.PathLike):
             raise SettingsError(f"base_dir of {source} must be the path of a folder, not {base_dir!r:.80}")
         settings = {name.lower(): value for name, value in given.items()}
@@ -87,14 +89,15 @@ class Configuration:
         self.tell_children()
 
     def tell_children(self) -> None:
-        """Describes the broker to the processes that this one starts from now on."""
+        """Describes the broker in an environment variable, for the processes that this one starts from now on."""
         try:
             parent.tell_children(self._as_parent())
         except (SettingsError, OSError, UnicodeError):  # the first use of the broker reports it
             parent.tell_children(None)
 
     def check_broker(self) -> None:
-        """Raises SettingsError if this process has missed the settings that name its application's broker."""
+        """Raises SettingsError if this process would use another broker than the parent process that it follows, or
+        than its Django project, because it has not loaded their settings."""
         if followed := self._followed():
             location = self._location(followed.broker)
             if followed.location not in (location, self._location()):
@@ -151,12 +154,13 @@ class Configuration:
         )
 
     def app(self) -> str | None:
-        """Returns this one setting. Unlike ``settings``, it works before the application has named its database."""
+        """Returns the setting ``app``, or None. Unlike ``settings``, it works before the application has named its
+        database."""
         app, _ = self._given("app")
         return None if app is None else str(app)
 
     def celery(self) -> str | None:
-        """Returns this one setting, like ``app``."""
+        """Returns the setting ``celery``, or None. It works before the application has named its database."""
         celery, _ = self._given("celery")
         return None if celery is None else str(celery)
 
@@ -175,7 +179,8 @@ class Configuration:
         return script.parent.name if script.name == "__main__.py" else script.name or "python"
 
     def publish_timeout(self) -> float:
-        """Returns this one setting. Unlike ``settings``, it imports nothing. Raises SettingsError."""
+        """Returns the setting ``publish_timeout``, 5 seconds by default. Unlike ``settings``, it imports nothing.
+        Raises SettingsError."""
         value, source = self._given("publish_timeout")
         if value is None:
             return 5.0
@@ -188,7 +193,8 @@ class Configuration:
         return seconds
 
     def url_of_database(self, broker: str) -> tuple[str, bool]:
-        """Returns the URL for ``database`` or ``database:NAME``, and ``Settings.for_tests``. Raises SettingsError."""
+        """Returns the URL for the broker ``database`` or ``database:NAME``, and whether that database has been given
+        another name, as by a test runner. Raises SettingsError."""
         if self.database is None:
             raise SettingsError(
                 'the broker "database" is that of a Django project, or the one passed to postroom.sqlalchemy.bind(); '
@@ -227,7 +233,8 @@ class Configuration:
         return self._folder or os.getcwd()  # noqa: PTH109
 
     def _configured_location(self) -> tuple[str, str] | None:
-        """Returns the folder of the application's settings, and the location that they give without flags."""
+        """Returns the folder of the application's settings, and the broker's location without the command's flags.
+        Returns None if the application has given no settings."""
         if self._base_dir is None:
             return None
         without_flags = copy.copy(self)
@@ -242,7 +249,8 @@ class Configuration:
         return inherited if inherited.has_same_application(self.app(), self._configured_location()) else None
 
     def _as_parent(self) -> parent.Parent | None:
-        """Describes this process. Returns None if it has nothing to add to what its own parent has said."""
+        """Returns the description of this process's broker for its children, or None if it has nothing to add to what
+        its own parent has said."""
         source, followed = self._given("broker")[1], self._followed()
         if self._base_dir is None and self._folder is None and source != "flag":
             return None
@@ -262,7 +270,8 @@ class Configuration:
         )
 
     def _note_replacement(self, settings: Mapping[str, object], source: str) -> None:
-        """Remembers the settings that are about to be replaced, and logs those that the new ones omit."""
+        """Remembers the folder and broker location of the settings that are about to be replaced, and warns about the
+        settings in effect that the new ones omit."""
         with suppress(SettingsError):
             if (before := self._configured_location()) and before not in self._replaced:
                 self._replaced = (*self._replaced, before)[:MAX_REPLACED]
@@ -348,7 +357,8 @@ class Configuration:
 
 
 def _cleaned(name: str, value: object) -> object:
-    """Removes what surrounds a value, or each of its items."""
+    """Returns the value of the setting ``name`` without surrounding white space and quotes, also in its items.
+    ``live_secret`` stays as it is unless it is blank, and the values of a mapping keep their quotes."""
     if isinstance(value, os.PathLike) and name == "secrets":
         value = os.fspath(value)
     if isinstance(value, str):

@@ -31,7 +31,7 @@ class Inbox(Protocol):
     """The deduplication records of one queue in one database. Any thread may use it."""
 
     def start(self) -> None:
-        """Raises PostroomError if nothing can be recorded there yet, for example before a migration."""
+        """Checks that ids can be recorded. Raises PostroomError if not, for example before a migration."""
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
         """Calls ``do`` in a transaction that first records these ids, and returns its result. An exception rolls
@@ -94,7 +94,8 @@ class ApplicationDatabase(Protocol):
         """Returns a coroutine that awaits ``start()`` in any task as part of the caller's transaction."""
 
     def can_wait(self) -> bool:
-        """Returns whether this is blocking code on an event loop, in which ``call_blocking`` lets the loop go on."""
+        """Returns whether the caller is blocking code on an event loop that can wait with ``call_blocking`` without
+        blocking the loop, such as a listener of an async session."""
 
     def call_blocking(self, act: Callable[[], T]) -> T:
         """Calls a blocking function: on another thread where ``can_wait`` is true, and otherwise directly."""
@@ -104,7 +105,7 @@ class ApplicationDatabase(Protocol):
         its transaction has uncommitted changes."""
 
     def around_async_step(self) -> AbstractAsyncContextManager[object]:
-        """Returns the same for a step of an async flow."""
+        """Returns an async context manager that does for a step of an async flow what ``around_step`` does."""
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function from an async worker, on a thread where it may use the databases."""
@@ -131,7 +132,8 @@ class ApplicationDatabase(Protocol):
         """Returns the inbox of a queue, without connecting. Raises DeclarationError."""
 
     def bridge(self, what: str) -> Bridge:
-        """Raises DeclarationError if ``what``, an async worker or step, can have no transaction."""
+        """Returns the ``Bridge`` with which async code uses the inbox and the results. Raises DeclarationError if
+        ``what``, the name of an async worker or step, can have no transaction."""
 
     def results(self, using: str | None) -> ResultsTable:
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""

@@ -25,7 +25,7 @@ class Erasure:
 
     @contextmanager
     def place(self, name: str) -> Iterator[None]:
-        """Surrounds the work on one store. If that raises PostroomError, the store is reported as left, and the
+        """Catches a PostroomError from the work on the store ``name``, and reports it in ``left``, so that the
         erasure goes on."""
         try:
             yield

@@ -103,7 +103,8 @@ class Extension:
         return nullcontext()
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-        """Surrounds ``cancel_event``. ``proceed`` cancels the event in the broker, and returns the answer so far."""
+        """Wraps ``cancel_event``, and returns its answer. ``proceed`` cancels the event in the broker, and returns
+        the answer so far."""
         return proceed()
 
     # In a process that runs workers
@@ -125,7 +126,8 @@ class Extension:
         return nullcontext()
 
     def on_consumer(self, moment: ConsumerMoment) -> None:
-        """Learns what the consumer does. It is called once for each moment, in a process that runs no workers."""
+        """Reacts to the consumer being ready, stopping or stopped. It is called once for each moment, in a process
+        that runs no workers."""
 
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""
@@ -162,7 +164,7 @@ class Extension:
         """Receives what the worker has returned for an event whose result somebody waits for."""
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: "FailedAttempt") -> None:
-        """Learns that an event was not consumed, before the consumer decides whether it is retried."""
+        """Reacts to an event that was not consumed, before the consumer decides whether it is retried."""
 
     def maintain(self, queue: str) -> None:
         """Does periodic housekeeping for a queue. Called about once a second, on a thread that runs no worker."""
@@ -174,10 +176,10 @@ class Extension:
         return nullcontext()
 
     def on_crash(self, queue: str, message: Message) -> None:
-        """Learns that an event is buried because it killed its executor, which could not call ``on_failure``."""
+        """Reacts to an event that is buried because it killed its executor, which could not call ``on_failure``."""
 
     def on_buried(self, queue: str, message: Message) -> None:
-        """Learns that an event is about to be stored as a dead letter. It may be called twice for one event.
+        """Reacts to an event that is about to be stored as a dead letter. It may be called twice for one event.
 
         If it fails in a built-in extension, the burial is postponed and tried again. In an installed one, the failure
         is only logged."""
@@ -192,8 +194,8 @@ class Extension:
     def erase_event(
         self, erasure: "Erasure", queue: str, event_id: str, proceed: Callable[[], bool | None]
     ) -> bool | None:
-        """Surrounds the cancellation of a waiting event that ``postroom erase`` has found. ``proceed`` cancels it in
-        the broker, and returns what ``Broker.cancel`` returns."""
+        """Wraps the cancellation of a waiting event that ``postroom erase`` has found, and returns its answer.
+        ``proceed`` cancels the event in the broker, and returns what ``Broker.cancel`` returns."""
         return proceed()
 
     def erase(self, erasure: "Erasure") -> None:

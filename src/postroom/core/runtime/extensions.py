@@ -102,8 +102,8 @@ class Extensions:
 
 
 def entered(managers: Sequence[Callable[[], AbstractContextManager[object]]]) -> ExitStack:
-    """Creates and enters context managers in order. If one raises, those before it are exited. If one of these
-    suppresses the exception, the result has nothing to exit."""
+    """Creates and enters context managers in order, and returns the stack that exits them. If one raises, the earlier
+    ones are exited. If one of those suppresses the exception, the stack is empty."""
     with ExitStack() as stack:
         for manager in managers:
             stack.enter_context(manager())

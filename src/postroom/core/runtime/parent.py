@@ -34,8 +34,9 @@ class Parent(msgspec.Struct, frozen=True):
     replaced: list[tuple[str, str]]
 
     def has_same_application(self, app: str | None, configured: tuple[str, str] | None) -> bool:
-        """Returns whether this process should use the parent's broker. ``configured`` is the folder and the location
-        of its application settings. It should, unless somebody has chosen other settings for it."""
+        """Returns whether this process should use the parent's broker: nobody has chosen other broker variables,
+        another ``app`` or other settings for it. ``configured`` is the folder and the location of its application
+        settings."""
         if variables() != self.variables:
             return False
         if app is not None and app.partition(":")[0] != (self.app or "").partition(":")[0]:
@@ -61,7 +62,7 @@ class Parent(msgspec.Struct, frozen=True):
 
 
 def variables() -> list[str]:
-    """Returns the environment variables that choose a broker, without passwords."""
+    """Returns the values of ``POSTROOM_BROKER``, without its password, and of ``POSTROOM_NAMESPACE``."""
     return [without_password(os.environ.get("POSTROOM_BROKER", "")), os.environ.get("POSTROOM_NAMESPACE", "")]
 
 
@@ -71,7 +72,8 @@ def without_password(url: str) -> str:
 
 @cache
 def inherited() -> Parent | None:
-    """Returns what this process was told by the one that started it."""
+    """Returns the parent process's description of its broker from the environment, or None if there is no valid
+    one."""
     try:
         return msgspec.json.decode(os.environ.get(VARIABLE, "null"), type=Parent | None)
     except (msgspec.DecodeError, UnicodeError):  # another version of Postroom may have written it
@@ -79,7 +81,8 @@ def inherited() -> Parent | None:
 
 
 def tell_children(own: Parent | None) -> None:
-    """Describes this process to the children that it starts from now on. None passes on what it has inherited."""
+    """Stores ``own`` in the environment, for the children that this process starts from now on. With None, passes on
+    the description that it has inherited."""
     before = inherited()  # it must be read before it is overwritten
     if told := own or before:
         os.environ[VARIABLE] = msgspec.json.encode(told).decode()

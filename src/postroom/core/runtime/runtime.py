@@ -74,8 +74,8 @@ class Runtime:
         return self._brokers.get(version) or self._create_broker(version, messages)
 
     def transactions(self) -> Transactions | None:
-        """Returns what publishes inside the application's transactions without an outbox. None if the broker cannot
-        do that, or if a test must not use it."""
+        """Returns the broker's ``Transactions``, which publishes inside the application's transactions without an
+        outbox. Returns None if the broker cannot do that, or if a test must not use it."""
         version = self.configuration.version
         created = self._brokers.get(version)
         if created is None and version != self._without_transactions:
@@ -187,7 +187,7 @@ def settings() -> Settings:
 
 
 def publish_timeout() -> float:
-    """Returns this one setting, without importing anything. Raises SettingsError."""
+    """Returns the setting ``publish_timeout``, without importing anything. Raises SettingsError."""
     return _current.configuration.publish_timeout()
 
 
@@ -218,8 +218,8 @@ def configure(
     history_size: int | str | None = None,
     base_dir: str | os.PathLike[str] | None = None,
 ) -> None:
-    """Settings of an application that is not Django's. Call it once, where the application is imported: a second call
-    replaces all settings of the first, and logs a warning if it omits any of them.
+    """Sets the settings of an application that is not Django's. Call it once, where the application is imported: a
+    second call replaces all settings of the first, and logs a warning if it omits any of them.
 
     ``broker``: a URL, ``sqlite:///postroom.db`` by default. It may be the application's own URL for PostgreSQL, also
     as ``engine.url`` or pydantic's ``PostgresDsn``.

@@ -86,8 +86,9 @@ class StatementScope:
             call.abandon()
 
     def cancel_and_wait(self) -> None:
-        """Does what ``cancel`` does, for a signal's handler that is about to raise in the worker. The exception may
-        close a connection, and PgBouncer drops the request of a client that is gone."""
+        """Cancels the running statements, and waits up to ``MAX_DELAY`` until this thread's connections are usable
+        again. It is for a signal's handler that is about to raise in the worker: the exception may close a
+        connection, and PgBouncer drops the request of a client that is gone."""
         self.cancel()
         until = time.monotonic() + MAX_DELAY
         for watch in self._watches_in_use():
@@ -146,8 +147,8 @@ class StatementWatch:
             each.watches.add(weakref.ref(self, each.watches.discard))  # a WeakSet is not safe for threads
 
     def end(self) -> bool:
-        """Ends the watch. Returns whether a statement was cancelled, in which case the connections must be
-        replaced."""
+        """Ends the watch, and waits for the cancel requests in flight. Returns whether a statement was cancelled, in
+        which case the connections must be replaced."""
         with self._lock:
             self._is_over = True
         for each in self._scopes:
@@ -174,8 +175,8 @@ class StatementWatch:
         done.set()
 
     def wait(self, seconds: float = MAX_DELAY) -> None:
-        """Waits until the database has received the requests that are in flight, which would otherwise cancel the
-        next statement."""
+        """Waits up to ``seconds`` until the database has received the cancel requests in flight, which would
+        otherwise cancel the next statement."""
         if self._requests:
             until = time.monotonic() + seconds
             for done in self._requests.copy():
@@ -188,7 +189,8 @@ class StatementWatch:
         return bool(self._requests) or any(each.may_be_busy(is_own_thread=True) for each in self._connections())
 
     def recover(self, until: float) -> None:
-        """Makes the calling thread's connections usable again, if their statements end before that monotonic time."""
+        """Discards the results of cancelled statements, so that the connections are usable again. Waits for them
+        until the monotonic time ``until``. Does nothing on another thread than that of the connections."""
         if self._has_cancelled and self._thread == threading.get_ident():
             self.wait(until - time.monotonic())
             for connection in self._connections():

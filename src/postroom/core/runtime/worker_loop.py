@@ -79,7 +79,8 @@ class WorkerLoop:
         return self.result(self.begin(function, context))
 
     def begin(self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> "Future[T]":
-        """Begins what ``call`` does, and returns the future of its result."""
+        """Schedules a task on the loop that awaits ``function()`` in ``context``, and returns the future of its
+        result."""
         import asyncio
 
         future: Future[T] = Future()
