@@ -57,6 +57,7 @@ _find = cache(find)
 
 
 def publishing_app() -> Celery:
-    """Returns the application that the settings name, or else Celery's current one. Kombu knows of neither."""
+    """Returns the application that the setting ``celery`` names, or else Celery's current one. Kombu does not tell a
+    transport which application publishes."""
     name = current().configuration.celery()
     return _state.get_current_app() if name is None else _find(name)

@@ -18,7 +18,8 @@ _thread = threading.local()
 
 
 def make_blocking(task: Task) -> None:
-    """Makes the tracer's call of an async task wait for it. A direct call still returns the coroutine."""
+    """Wraps an async task's function so that Celery's tracer runs its coroutine to completion. A direct call, or one
+    on a running event loop, still returns the coroutine. Other tasks are left unchanged."""
     name = "_orig_run" if hasattr(task, "_orig_run") else "run"  # ``autoretry_for`` must see the exceptions
     run = getattr(task, name)
     if not (inspect.iscoroutinefunction(run) or inspect.iscoroutinefunction(inspect.unwrap(run))):

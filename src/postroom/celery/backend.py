@@ -66,7 +66,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
-        """Stores a state without reading the previous one first, as the base class does."""
+        """Stores a task's state and result, and returns the result. Unlike the base class, it does not read the
+        previous state first."""
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = task_id
         seconds = self._failure_expires if state == states.FAILURE else self.expires
@@ -95,7 +96,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         results(CELERY_RESULTS).clean()
 
     def process_cleanup(self) -> None:
-        """Celery calls this after each task, so no periodic task has to delete expired results."""
+        """Deletes expired results if anything was stored since the last call. Celery calls this after each task, so
+        no periodic task has to do it."""
         if self._has_stored:
             self._has_stored = False
             self.cleanup()
@@ -184,7 +186,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
 
 def _refuse_to_wait(awaited: Any) -> None:
-    """Raises PostroomError if this result, a member of it or a parent waits for the caller's own commit."""
+    """Raises PostroomError if the task of this result, or of one of its members or parents, is not published until
+    the caller's own transaction commits."""
     unseen, seen = [awaited], set()
     while unseen:
         result = unseen.pop()

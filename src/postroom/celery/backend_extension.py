@@ -16,7 +16,7 @@ from .chords import is_duplicate
 
 
 def install(app: Celery) -> None:
-    """Installs the extension that this backend needs in a worker, if the application has this backend."""
+    """Installs ``BackendExtension`` if the application's result backend is Postroom's."""
     if "postroom" in str(app.backend_cls or app.conf.result_backend).partition("://")[0]:
         current().extensions.install(BackendExtension(), outermost=True)
 

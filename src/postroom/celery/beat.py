@@ -41,7 +41,8 @@ _DEFAULT_SCHEDULER: Final = "celery.beat.PersistentScheduler"
 
 
 def install(app: Celery) -> None:
-    """Declares the queue and the worker of each entry. The application must be finalized."""
+    """Installs the extension ``Beat``, which declares a queue and a worker for each entry, if the application has a
+    ``beat_schedule`` or a scheduler of its own. The application must be finalized."""
     if app.conf.beat_schedule or _own_scheduler(app):  # such a scheduler may have entries in its database
         current().extensions.install(Beat(app), outermost=True)
 
@@ -94,11 +95,12 @@ class Beat(Extension):
                 log.warning("%s: %s: %s", finding.about, finding.what, finding.remedy)
 
     def schedules(self) -> list[PlannedSchedule]:
-        """Returns the entries that nobody can run. The others are the schedules of their queues."""
+        """Returns the entries whose schedule is invalid. Those that Postroom runs are listed with their queues."""
         return self._invalid
 
     def diagnose(self, broker: Broker | None) -> list[Finding]:
-        """Reports nothing to Django's checks, because a project may well keep ``celery beat``."""
+        """Returns the warnings about entries that need ``celery beat``, or a finding that none does. Returns nothing
+        without a broker, as for Django's checks, because a project may well keep ``celery beat``."""
         if broker is None:
             return []
         return self._findings or [Finding.ok("beat_schedule", "the consumers run it, so `celery beat` is not needed")]
@@ -127,7 +129,8 @@ class Beat(Extension):
 
 
 def _own_scheduler(app: Celery) -> str | None:
-    """Says why the project seems to have a scheduler of its own. Often only the flag -S of beat names it."""
+    """Returns why the project seems to have a scheduler of its own, or None. An installed django-celery-beat counts,
+    because often only the flag -S of beat names its scheduler."""
     scheduler = app.conf.beat_scheduler
     if str(scheduler).replace(":", ".") != _DEFAULT_SCHEDULER:
         return f"beat_scheduler is {scheduler!r}"
@@ -137,7 +140,8 @@ def _own_scheduler(app: Celery) -> str | None:
 
 
 def _schedule(app: Celery, entry: Mapping[str, Any]) -> Schedule:
-    """Converts an entry's schedule. Raises DeclarationError."""
+    """Returns an entry's interval or crontab as a ``Schedule``. Raises DeclarationError for any other kind of
+    schedule, and for a crontab with a ``nowfun``."""
     when: Any = entry.get("schedule")
     if _is_schedule(when):
         when = schedules.maybe_schedule(when, app=app)
@@ -172,7 +176,8 @@ def _queue(name: str) -> str:
 
 
 def _is_call_of(entry: Mapping[str, Any], task: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Compares the task and its arguments, unless beat computes them."""
+    """Returns whether an entry has this task and these arguments. Any arguments match if beat computes some of the
+    entry's with a ``BeatLazyFunc``."""
     if entry.get("task") != task:
         return False
     planned: list[Any] = [list(entry.get("args") or ()), entry.get("kwargs") or {}]

@@ -62,8 +62,8 @@ _FORGET_PARTS: Final = f"DELETE FROM results WHERE {_ROWS} AND {_IS_PART}"  # no
 
 
 def is_duplicate(message: TaskMessage) -> bool:
-    """Returns whether this is a chord's body, of which another copy has started. A retry or a redelivery is no other
-    copy."""
+    """Returns whether this is a chord's body, of which another copy has started. The first copy is recorded as
+    started. A retry or a redelivery does not count as another copy."""
     if _HEADER not in bytes(message.headers) or HEADER not in (headers := headers_of(message)):
         return False
     claim, token = headers[HEADER]
@@ -83,7 +83,8 @@ class Chord:
         self._key = CELERY_RESULTS, self._event
 
     def begin(self, header_result_args: Sequence[Any]) -> None:
-        """Prepares the chord, before its header is published."""
+        """Deletes the rows of an earlier, finished run of the chord, and stores how its header is nested if it
+        contains groups. Call it before the header is published."""
         if rows.select(_IS_CLAIMED, *self._key):  # a frozen chord is applied again, with the same ids
             rows.forget(self._event)
         members = header_result_args[1]
@@ -128,7 +129,8 @@ class Chord:
             self._end(canvas.maybe_signature(request.chord, app=backend.app), outcome, claim, size)
 
     def _claim(self, outcome: str, claimant: str) -> str | None:
-        """Returns the id of the claim, or None if it belongs to another task or has been carried out."""
+        """Claims the chord's body or failure for the header task ``claimant``, and returns the claim's id. Returns
+        None if the claim belongs to another task or has been carried out."""
         id = uuid.uuid4().hex
         if rows.insert(self._event, outcome, state=_OPEN, source=claimant, body=id.encode()):
             return id
@@ -138,7 +140,8 @@ class Chord:
         return None
 
     def _end(self, body: Any, outcome: str, claim: str, size: int) -> None:
-        """Publishes the body, or stores the chord's failure and calls its errbacks."""
+        """Publishes the body and deletes the parts. If a header task or the publish has failed, it stores the chord's
+        failure and calls its errbacks instead. ``outcome`` is what was claimed: ``_BODY`` or ``_FAILURE``."""
         parts = [self._backend.decode(bytes(part)) for (part,) in rows.select(_PARTS, *self._key)]
         if len(parts) < size:  # another delivery of this task has published the body, and deleted the parts
             return
@@ -162,7 +165,8 @@ class Chord:
             rows.change(_FORGET_PARTS, *self._key)
 
     def _values(self, parts: list[Any]) -> list[Any]:
-        """Returns the argument of the body. Raises ChordError if a header task has failed."""
+        """Returns the results of the header tasks, as the argument of the body. Raises ChordError if one has
+        failed."""
         backend = self._backend
         for task_id, state, value in parts:
             if state in states.PROPAGATE_STATES:
@@ -185,7 +189,7 @@ class Chord:
 
 
 def _mark(body: Any, value: list[str]) -> None:
-    """Adds ``HEADER`` to each task that is published when the body is applied."""
+    """Sets ``HEADER`` to ``value`` in the first tasks of a chord's body, which are published when it is applied."""
     for task in _first_tasks(body):
         task.options["headers"] = {**(task.options.get("headers") or {}), HEADER: value}
 

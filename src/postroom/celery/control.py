@@ -84,7 +84,8 @@ class Node:
         return {"error": f"{held} tasks are prefetched, and Postroom cannot list them: postroom queues counts them"}
 
     def scheduled(self, **_: Any) -> Any:
-        """Lists the tasks with a countdown, which wait in the broker."""
+        """Lists the tasks with a countdown, up to ``MAX_SCHEDULED`` of each queue. They wait in the broker, so only
+        the first node reports them."""
         return [each for queue in queues(self._app) for each in self._delayed(queue)] if self._is_first else []
 
     def query_task(self, ids: Any = (), **_: Any) -> Any:
@@ -98,7 +99,8 @@ class Node:
         return found
 
     def stats(self, **_: Any) -> Any:
-        """``total`` counts the finished tasks by queue, where Celery counts by name."""
+        """Returns the node's finished tasks, pool size and uptime. ``total`` counts by queue, whereas Celery counts
+        by task name."""
         total: Counter[str] = Counter()
         slots: Counter[str] = Counter()
         for report in self._reports:

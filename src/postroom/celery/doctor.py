@@ -199,7 +199,8 @@ def _is_set(app: Celery, name: str) -> bool:
 
 
 def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
-    """Finds the queues that only a call has named. ``process_queue --all`` does not consume them."""
+    """Yields a problem for each Celery queue that has waiting tasks, no consumer and no declared worker. Only a call
+    has named such a queue, so ``process_queue --all`` does not consume it."""
     unnamed = [name for name in broker.queues() if name.startswith(CELERY_PREFIX)]
     for name, figures in broker.all_figures([each for each in unnamed if each not in assignments()]).items():
         if isinstance(figures, Figures) and (figures.ready or figures.delayed) and not figures.consumers:

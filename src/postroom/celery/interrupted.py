@@ -20,8 +20,9 @@ from .queues import MAX_RUNS
 
 
 def runs_again(task: Task, request: dict[str, Any], history: Headers, time_limit: float | None) -> bool:
-    """Returns whether a task runs again after its process has died. It does not if it had succeeded, or if it is
-    retried as a new event. Raises Bury if it has failed for good."""
+    """Returns whether a task runs again after its process has died. Returns False if it had succeeded, or after
+    publishing its retry as a new event. If it must not be repeated, this stores its failure and raises Bury.
+    ``history`` has the headers of its event."""
     how = h.text(history, h.LAST_ERROR)
     overdue = how.endswith(blame.OVERDUE)
     if _has_succeeded(task, request):
@@ -49,7 +50,8 @@ def runs_again(task: Task, request: dict[str, Any], history: Headers, time_limit
 
 
 def fail(task: Task, request: dict[str, Any], error: Exception) -> None:
-    """Stores the failure, calls the errbacks and sends ``task_failure``."""
+    """Stores a task's failure, calls its errbacks and sends ``task_failure``. For TimeLimitExceeded it also calls the
+    task's ``on_failure`` and ``after_return``."""
     context = Context(request)
     try:
         raise error
@@ -90,7 +92,8 @@ def revoke(task: Task, request: dict[str, Any], reason: str, signum: int | None 
 
 
 def _has_succeeded(task: Task, request: dict[str, Any]) -> bool:
-    """Returns whether the process died after it had stored the task's success."""
+    """Returns whether the result backend has the task's success. If so, and the backend is Postroom's, it also counts
+    the task in its chord, because the process may have died before that."""
     backend, context = task.backend, Context(request)
     if isinstance(backend, DisabledBackend) or backend.as_uri() == "rpc://":
         return False
@@ -103,7 +106,7 @@ def _has_succeeded(task: Task, request: dict[str, Any]) -> bool:
 
 
 def _is_retried(task: Task, request: dict[str, Any]) -> bool:
-    """Publishes a retry of a task that has ``retry_on_worker_lost``, unless it has none left."""
+    """Publishes a retry if the task has ``retry_on_worker_lost`` and retries left. Returns whether it did."""
     context = Context(request)
     if not getattr(task, "retry_on_worker_lost", False):
         return False

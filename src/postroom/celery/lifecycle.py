@@ -28,7 +28,8 @@ class Lifecycle:
         self._has_own_logging = False
 
     def start(self, queues: Sequence[str]) -> bool:
-        """Prepares the process that has imported the application. Returns whether ``announce`` has any receiver."""
+        """Initializes Celery's worker and logging in the process that has imported the application, and sends the
+        startup signals. Returns whether any signal of ``announce`` has a receiver."""
         app = self.app
         options = {"queues": [name.removeprefix(CELERY_PREFIX) for name in queues], "loglevel": self.loglevel}
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options=options)
@@ -43,7 +44,8 @@ class Lifecycle:
 
     @contextmanager
     def process(self) -> Iterator[None]:
-        """Surrounds the work of one executor."""
+        """Initializes an executor as a process of Celery's pool, and sends ``worker_process_init``. Sends
+        ``worker_process_shutdown`` after the block, unless that raises."""
         conf = self.app.conf
         if conf.worker_redirect_stdouts and not self._has_own_logging:
             self.app.log.redirect_stdouts(conf.worker_redirect_stdouts_level)

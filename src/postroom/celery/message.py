@@ -74,7 +74,7 @@ def pack(
 
 
 def headers_of(message: TaskMessage) -> dict[str, Any]:
-    """Returns Celery's headers. Nothing is unpickled for that."""
+    """Returns all of Celery's headers, including those that ``pack`` has left out. Nothing is unpickled."""
     return {**_USUAL_HEADERS, "task": message.task, **_loads(message.headers)}
 
 
@@ -106,13 +106,14 @@ def _dumps(value: Mapping[str, Any]) -> Raw:
 
 
 def _loads(raw: Raw) -> Any:
-    """Decodes as kombu does. Its slow decoder is needed only for the types that it has marked, such as dates."""
+    """Decodes JSON as kombu does. Kombu's slow decoder is used only if the JSON has marked types, such as dates."""
     data = bytes(raw)
     return json.loads(data) if b'"__type__"' in data else _decode(data)
 
 
 def _only_json(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """Leaves out what JSON cannot carry. Celery passes every option of a call that it does not know as a property."""
+    """Returns the properties that can be encoded as JSON. Celery passes every unknown option of a call as a
+    property."""
     kept = {}
     for name, value in properties.items():
         if not isinstance(value, str | int | None):

@@ -52,7 +52,8 @@ def move(app: Celery, url: str, queues: list[str], progress: Callable[[int], Non
 
 
 def _refuse_workers(app: Celery, connection: Any, queues: list[str]) -> None:
-    """A running worker holds tasks that would be missed, or on Redis run twice."""
+    """Raises PostroomError if Celery's workers still run: on RabbitMQ those of these queues, and elsewhere any that
+    answer a ping. A running worker holds tasks that would be missed, or on Redis run twice."""
     if connection.transport.driver_type == "amqp":
         running = [name for name in queues if (its := _declared(connection, name)) and its.consumer_count]
     else:
@@ -71,7 +72,8 @@ def _restore_unacknowledged(channel: Any) -> None:
 
 
 def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> Iterator[None]:
-    """Yields after each task. Adds what cannot be moved to ``left``."""
+    """Moves the tasks of one queue into Postroom, and yields after each. Messages that cannot be moved are requeued,
+    and described in ``left``."""
     if connection.transport.driver_type == "amqp" and _declared(connection, queue) is None:
         return
     refused: list[tuple[Any, str]] = []
@@ -90,7 +92,8 @@ def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> It
 
 
 def _publish(app: Celery, queue: str, message: Any) -> str:
-    """Publishes a message of kombu's, or returns why it cannot be moved. Raises BrokerError."""
+    """Publishes a kombu message to Postroom. Returns an empty string, or the reason why the message cannot be moved.
+    Raises BrokerError."""
     headers = {name: value for name, value in message.headers.items() if name != "compression"}  # it is decompressed
     if message.errors or "task" not in headers or "id" not in headers:
         return "it is not a task in Celery's protocol 2"

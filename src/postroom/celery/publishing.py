@@ -32,8 +32,8 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
 
 
 def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
-    """Returns whether the task is part of the open transaction. ``outbox=False``, as an option of the call or of the
-    task, is the way out."""
+    """Returns whether a publish joins the open transaction. It does unless the call or the task has ``outbox=False``,
+    or Celery itself publishes for the running task, as for a retry or the rest of a chain."""
     running = _state.get_current_worker_task()
     if running is not None and (_continues(running.request, headers) or _tracer_publishes(running)):
         return False
@@ -42,14 +42,15 @@ def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any
 
 
 def _continues(request: Any, headers: Mapping[str, Any]) -> bool:
-    """Returns whether ``retry()`` or ``replace()`` publishes. They raise next, which rolls a transaction back."""
+    """Returns whether these headers come from ``retry()`` or ``replace()`` of the running ``request``. Both raise
+    after they publish, which rolls a transaction back."""
     nesting = headers.get("replaced_task_nesting") or 0
     return bool(headers["id"] == request.id or nesting > (getattr(request, "replaced_task_nesting", 0) or 0))
 
 
 def _tracer_publishes(task: Any) -> bool:
-    """Returns whether Celery's tracer publishes outside the task's own code, as it does for the rest of a chain and
-    for error callbacks. These must not be lost with a session that the task has left open."""
+    """Returns whether the caller is Celery's tracer outside the task's own code, as for the rest of a chain and for
+    errbacks. Such publishes must not be lost with a session that the task has left open."""
     inside = {getattr(each, "__code__", None) for each in (task.run, inspect.unwrap(task.run))}
     traced = False
     frame: FrameType | None = sys._getframe(1)

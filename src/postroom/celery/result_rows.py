@@ -30,7 +30,8 @@ def select(statement: str, *values: object) -> list[tuple[Any, ...]]:
 
 
 def change(statement: str, *values: object, idempotent: bool = True) -> int:
-    """Returns the number of rows that the statement has changed."""
+    """Runs a statement, and returns the number of changed rows. A worker retries an ``idempotent`` statement while
+    the table is unavailable."""
     return int(_run(statement, values, idempotent, True))
 
 
@@ -44,7 +45,8 @@ def insert(
     body: bytes = b"",
     expires: float | None = None,
 ) -> bool:
-    """Inserts a row, by default the key's own. Returns False if it exists. The other rows expire with that one."""
+    """Inserts a row for the key ``event``, by default its own row, and returns False if the row exists. A key's other
+    rows expire with its own row."""
     return bool(change(_INSERT, CELERY_RESULTS, event, step, item, state, source, body, time.time(), expires))
 
 
@@ -53,25 +55,28 @@ def forget(event: str) -> None:
 
 
 def expiry(seconds: float | None) -> float | None:
-    """Returns the value of the column ``expires``. In Celery's settings, 0 and None mean for ever."""
+    """Returns the time ``seconds`` from now, for the column ``expires``. Returns None for 0 and None, which mean for
+    ever in Celery's settings."""
     return time.time() + seconds if seconds else None
 
 
 def shortened(key: str | bytes) -> str:
-    """Returns a key as text that fits its column. MariaDB would cut a long key without an error."""
+    """Returns a key as text, or its hash if it is too long for its column. MariaDB would cut it without an error."""
     text = key if isinstance(key, str) else key.decode()
     return text if len(text) <= MAX_KEY_LENGTH else hashlib.sha256(text.encode()).hexdigest()
 
 
 def _run(statement: str, values: tuple[object, ...], idempotent: bool, changes: bool) -> Any:
-    """Runs a statement. A worker waits while the table is unavailable, so that its finished work is not lost."""
+    """Runs a statement, and returns the number of changed rows if it ``changes`` some, or else the rows. A worker
+    retries an ``idempotent`` one while the table is unavailable, so that its finished work is not lost."""
     table = broker().results
     run = partial(_in_application if table is None else table, statement, values, changes)
     return retry_while_unavailable(run) if idempotent and running.get() is not None else run()
 
 
 def _in_application(statement: str, values: tuple[object, ...], changes: bool) -> Any:
-    """Runs a statement in the application's database. Celery lets async code block, but Django does not."""
+    """Runs a statement in the application's database, on another thread if an event loop runs on this one. Celery
+    lets async code block, but Django does not."""
     run = partial(results(CELERY_RESULTS).table, statement, values, changes)
     asyncio = sys.modules.get("asyncio")
     if asyncio is None or asyncio._get_running_loop() is None:

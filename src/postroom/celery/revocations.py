@@ -51,7 +51,8 @@ class Revocation(Struct, omit_defaults=True):
 
 
 def revoke(keys: list[Key], terminate: bool) -> None:
-    """Tells all executors, also those that start later. Raises PublishError."""
+    """Revokes the tasks with these ids or stamps in all executors, also in those that start later. With
+    ``terminate``, running tasks are stopped. Raises PublishError."""
     revocation = Revocation(keys, terminate)
     if broker().other_processes:
         message = Message(new_id(), msgspec.json.encode(revocation), {}, time.time())

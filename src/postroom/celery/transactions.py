@@ -12,7 +12,8 @@ _bodies: Final[WeakKeyDictionary[Uncommitted, bytes]] = WeakKeyDictionary()
 
 
 def send_task(queue: str, event: Message, delay: float, joins: bool) -> None:
-    """Publishes the event, with ``joins`` as part of the open transaction."""
+    """Publishes a task's event. With ``joins``, it is part of the open transaction, and its body is kept for
+    ``uncommitted_task`` until that ends."""
     if joins and _is_django():
         _send_in_django(queue, event, delay)
     else:
@@ -28,8 +29,8 @@ def uncommitted_task(task_id: str) -> tuple[str, bytes] | None:
 
 
 def _send_in_django(queue: str, event: Message, delay: float) -> None:
-    """A transaction on a database without an outbox, such as a replica, is passed over: Celery's callers do not
-    expect an error there."""
+    """Publishes the event in the first open transaction of Django whose database has an outbox, or else at once. A
+    transaction without an outbox, as on a replica, is ignored, because Celery's callers expect no error there."""
     from postroom.django.outbox import transactions
 
     open_, with_outbox = transactions()

@@ -51,7 +51,8 @@ class Channel(memory.Channel):  # type: ignore[misc]
                 )
 
     def _route(self, task: str, exchange: str, routing_key: str) -> list[str]:
-        """Returns the queues of a task. Raises PostroomError if there is none, where RabbitMQ would drop it."""
+        """Returns the names of the Celery queues to which this exchange and routing key lead. Raises PostroomError
+        for a broadcast queue, and if there is no queue, where RabbitMQ would drop the task."""
         if not exchange:
             return [routing_key]
         # On a real broker it is the workers that bind the queues of task_queues.
@@ -144,7 +145,8 @@ class Transport(memory.Transport):  # type: ignore[misc]
         return {}  # with a default host, kombu would warn that the URL has none
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        """Does not wait, because all replies to a control command are there when its publish returns."""
+        """Delivers a pending reply to a control command, and ignores ``timeout``. All replies are there when the
+        command's publish returns."""
         virtual.Transport.drain_events(self, connection, 0)
 
 

@@ -43,7 +43,8 @@ class TaskRunner:
         self._pid = os.getpid()
 
     def run(self, message: TaskMessage) -> None:
-        """Runs one task. Raises Postroom's signals if its event must not simply be acknowledged."""
+        """Runs one task with Celery's tracer and time limits, unless it has expired or must not be repeated after a
+        crash. Raises a signal such as Bury, Drop or Retry if its event must not simply be acknowledged."""
         task, tracer = self._tracers.get(message.task) or self._prepare(message.task)
         attempt = current_attempt()
         history = attempt.messages[0].headers
@@ -88,7 +89,8 @@ class TaskRunner:
         return self._tracers.setdefault(name, (task, task.__trace__))
 
     def _request(self, task: Task, message: TaskMessage, history: Headers) -> dict[str, Any]:
-        """Returns the request as Celery's worker builds it. Raises Bury if the body is not allowed or unreadable."""
+        """Returns the request as Celery's worker builds it. If the body is not allowed or unreadable, it stores the
+        task's failure and raises Bury. ``history`` has the headers of the event."""
         request, properties = headers_of(message), properties_of(message)
         try:
             args, kwargs, canvas = body_of(message, self._accept)
@@ -127,7 +129,8 @@ def _is_redelivered(history: Headers) -> bool:
 
 
 def _limit(attempt: Attempt, hard: float | None, soft: float | None) -> None:
-    """Has the consumer enforce the limits. As in Celery, the hard one kills the process without an exception."""
+    """Sets a task's soft and hard time limits, in seconds, for the consumer to enforce. As in Celery, the soft one
+    raises SoftTimeLimitExceeded, and the hard one kills the process without an exception."""
     if soft and (not hard or soft < hard):
         attempt.restart_time_limit(soft, hard - soft if hard else math.inf, exceptions.SoftTimeLimitExceeded)
     else:
@@ -135,7 +138,8 @@ def _limit(attempt: Attempt, hard: float | None, soft: float | None) -> None:
 
 
 def _settle(task: Task, request: dict[str, Any], info: trace.TraceInfo) -> None:
-    """Raises the signal for a task that has not succeeded."""
+    """Raises the Postroom signal for a task that was rejected, is retried or has failed. A failure drops the event if
+    the task lists the error in ``throws``, and otherwise buries it."""
     error = info.retval.exc if isinstance(info.retval, ExceptionWithTraceback) else info.retval
     if info.state == states.REJECTED:
         _reject(task, request, error)
@@ -150,7 +154,8 @@ def _settle(task: Task, request: dict[str, Any], info: trace.TraceInfo) -> None:
 
 
 def _reject(task: Task, request: dict[str, Any], rejection: exceptions.Reject) -> None:
-    """Requeues or buries a task. Celery requeues only with ``acks_late``, and would lose the task otherwise."""
+    """Raises Retry if the rejection asks for a requeue and the task has ``acks_late``, as Celery requires. Otherwise
+    it stores the failure and raises TaskFailed, where Celery would lose the task."""
     if rejection.requeue and task.acks_late:
         raise Retry("the task has rejected its message", after=0)
     interrupted.fail(task, request, rejection)

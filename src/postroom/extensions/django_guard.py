@@ -15,7 +15,8 @@ class DjangoGuard(Extension):
     """Checks the broker's settings in any process that has imported Django."""
 
     def on_connect(self, settings: Settings, broker: Broker) -> None:
-        """Raises SettingsError if the app is missing, or if a real worker would run the events of a test."""
+        """Raises SettingsError if a test would use the real broker, or if ``postroom.django`` is not installed
+        although the project has the setting ``POSTROOM`` or would use the default broker."""
         apps = getattr(sys.modules["django.apps"], "apps", None)
         if apps is None or not apps.ready:
             return
@@ -40,7 +41,8 @@ _tested = False
 
 
 def in_a_test() -> bool:
-    """Like ``in_test_environment``, but stays true afterwards, because a test's threads may still be publishing."""
+    """Returns whether ``in_test_environment`` is true, or was at an earlier call. A test's threads may still be
+    publishing after the teardown."""
     global _tested
     _tested = _tested or in_test_environment()
     return _tested

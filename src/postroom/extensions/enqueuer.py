@@ -59,8 +59,8 @@ class Enqueuer(Generic[P]):
         self._options = options
 
     def attach(self, function: Any) -> None:
-        """Gives a function these methods and its ``queue``. It remains a function, so that it can be inspected,
-        patched and used as the step of a flow like any other."""
+        """Sets the enqueuing methods, ``queue`` and ``own_queue`` as attributes of a function, and stubs that refuse
+        the names in ``METHODS``. It remains a function, so that it can be inspected, patched and used as a step."""
         function.queue, function.own_queue = self._queue.shared or self._queue, self._queue
         for method in ("enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "with_options"):
             setattr(function, method, getattr(self, method))
@@ -144,7 +144,8 @@ def check_names(what: str, options: Mapping[str, Any], known: type, error: type[
 
 
 def hint_for_call(unknown: Collection[str]) -> str:
-    """Returns the end of the error for a call of ``enqueue`` with these keywords, which the function lacks."""
+    """Returns advice to append to the error for a call of ``enqueue`` with the ``unknown`` keywords, such as to pass
+    them to ``with_options``. It may be empty."""
     are_options = not PublishOptions.__optional_keys__.isdisjoint(unknown)
     return ("; give options of the publish to with_options" if are_options else "") + argument_hint(unknown)
 

@@ -51,7 +51,7 @@ class EventStatus(ResponseStruct, frozen=True):
 
 
 def event_status(queue: QueueLike, event_id: str) -> EventStatus:
-    """Where an event is, how far it is, and what became of it. ``event_id``: what the publish has returned.
+    """Returns where an event is, how far it is, and what became of it. ``event_id`` is what the publish has returned.
 
     Raises UnknownQueue, BrokerError if the broker does not answer, and PostroomError on a running event loop."""
     refuse_on_a_loop("event_status", "aevent_status")
@@ -59,7 +59,7 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
 
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
-    """``event_status`` for async code."""
+    """Returns what ``event_status`` does, in async code."""
     import asyncio
 
     return await asyncio.to_thread(_status, find_queue(queue), event_id)
@@ -94,7 +94,7 @@ def known_status(queue: str, event_id: str) -> EventStatus | None:
 
 
 def _is_ended_flow(queue: str, row: Row) -> bool:
-    """Returns whether this is the result of a flow, which ignores later events with its id."""
+    """Returns whether this row is the result of a flow that is done. Such a flow ignores later events with its id."""
     return row.state == FlowState.DONE and not outcomes.why_not_kept(row) and (bool(row.source) or has_flow(queue))
 
 

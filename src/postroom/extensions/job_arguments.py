@@ -84,7 +84,7 @@ class Arguments:
 
 
 def is_marker(value: object) -> bool:
-    """Returns whether this stands for a value that a framework injects, as FastAPI's ``Depends(…)`` does."""
+    """Returns whether this is a marker for dependency injection, such as FastAPI's ``Depends(…)``."""
     return _is_marker_type(type(value))  # type: ignore[arg-type]  # every class is hashable
 
 

@@ -47,7 +47,8 @@ class Once(Extension):
             _inbox(queue)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Runs the worker in a transaction that records its events. Raises PostroomError if the table is missing."""
+        """Returns a handler that runs a ``once=True`` worker in a transaction that records its events, and skips
+        events that are recorded already. Raises PostroomError if the table is missing."""
         bridge, assignment = _bridge(queue), assignments()[queue]
         self._assignments[queue] = assignment
         inbox = self._inboxes[queue] = _inbox(queue)
@@ -73,7 +74,8 @@ class Once(Extension):
         return run_once_async
 
     def admit(self, queue: str, message: Message) -> None:
-        """Refuses a request, whose second delivery would get no reply, and carries out a cancellation."""
+        """Raises Unsupported if a request or a flow awaits a ``once=True`` worker's result, which a second delivery
+        would not give. Drops an event that cancels another, after recording the id if the worker is ``once=True``."""
         its = self._assignments[queue].for_event(message.headers) if queue in self._assignments else None
         inbox = self._inboxes.get(queue) if its is not None and its.options.once else None
         if inbox is not None and h.awaits_result(message.headers):
@@ -92,7 +94,9 @@ class Once(Extension):
         self._inboxes[queue].tidy()
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-        """Records the event as done, so that the answer is certain on every broker."""
+        """Cancels an event and records it as done, so that the answer is certain on every broker. Returns False if it
+        was recorded already. With ``running`` or ``connection``, or for a job without ``once``, it only calls
+        ``proceed``."""
         if request.running or request.connection is not None or not _is_once_for_certain(request):
             return proceed()
         inbox = _inbox(request.queue)
@@ -114,7 +118,7 @@ class Once(Extension):
 
 
 def _is_once_for_certain(request: CancelRequest) -> bool:
-    """On a shared queue the caller must have named a job that is ``once=True``."""
+    """Returns False if jobs share the queue and the request does not name one that is ``once=True``."""
     jobs = assignments()[request.queue].jobs
     return not jobs or (request.job in jobs and jobs[request.job].options.once)
 
@@ -139,7 +143,8 @@ def _database(queue: str) -> ApplicationDatabase:
 
 
 def _run_new(handler: Handler, attempt: Attempt, keep_results: float | None, new: list[int]) -> Any:
-    """Runs the worker with the events at these indexes, and skips the others."""
+    """Runs the worker with the events at the indexes ``new``, and returns its result. The other events are logged as
+    duplicates. If none is new, the worker does not run."""
     if len(new) == len(attempt.events):
         return handler(attempt)
     for index in set(range(len(attempt.events))).difference(new):

@@ -83,7 +83,8 @@ class ResultWait:
         return self._value(row)
 
     def _in_test(self, run_workers: Callable[[], None]) -> Any:
-        """Runs the workers if the event has not ended. Waiting any longer would change nothing."""
+        """Returns the result in a test, after running the workers if the event has not ended. Raises ResultTimeout at
+        once if it has still not ended, because waiting would change nothing."""
         if self._look(is_last=False) is None:
             self._refuse_own_queue()
             run_workers()
@@ -92,7 +93,9 @@ class ResultWait:
         return self._value(row)
 
     def _poll(self) -> Row | None:
-        """Returns what ``_look`` does. An unavailable broker is tried again until the timeout."""
+        """Returns the row of an event that is done, or None to keep waiting, also if the broker is unavailable.
+        Raises JobFailed, and after the timeout ResultTimeout or BrokerError. Raises PostroomError if a worker would
+        wait for its own queue."""
         is_last = time.monotonic() - self._began >= self._timeout
         results(self._queue)  # raises Unsupported if there is no table, which waiting would not change
         try:
@@ -129,8 +132,9 @@ class ResultWait:
         return None
 
     def _timed_out(self, status: EventStatus | None) -> ResultTimeout:
-        """An id that ends in another job cannot be refused any earlier. The caller may have chosen it as the
-        ``event_id`` of an event of this job, which may not have reached the queue yet."""
+        """Returns the ResultTimeout to raise, which says where the event is, or that its id seems to be another
+        job's. Such an id cannot be refused earlier, because the caller may have chosen it as the ``event_id`` for
+        this job."""
         other, assignment = job_in_id(self._given_id), find_assignment(self._queue)
         if (
             status is None
@@ -177,7 +181,7 @@ class ResultWait:
 
 
 def _whereabouts(status: EventStatus | None) -> str:
-    """Returns what is known about an event that has no outcome."""
+    """Returns the part of a timeout's message that says where an event without an outcome is, or may be."""
     if status is not None and status.state in _STILL:
         return _STILL[status.state] + (f" (the last attempt failed with {status.error})" if status.error else "")
     unseen = (

@@ -85,7 +85,8 @@ class Sentry(Extension):
 
 
 def _is_captured(error: BaseException) -> bool:
-    """Compares tracebacks, because Celery logs a substitute with the same traceback if it cannot pickle the error."""
+    """Returns whether the SDK has captured this error during the delivery. It compares tracebacks, because Celery
+    logs a substitute with the same traceback if it cannot pickle the error."""
     return any(each.__traceback__ is error.__traceback__ for each in _captured.get())
 
 

@@ -120,7 +120,8 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
 
 
 def _common(queue: Queue[Any], option: str, jobs: dict[str, Assignment]) -> Any:
-    """Returns the value that jobs have given to an option of the executors. Raises DeclarationError for several."""
+    """Returns the value that the jobs have given to an option of the executors, or else its default. Raises
+    DeclarationError if their values differ."""
     default = getattr(_DEFAULTS, option)
     # A job that runs once without ``using`` has chosen the default database.
     given = [
@@ -150,7 +151,8 @@ def _dispatcher(select: Callable[[], Callable[[Any], Any]], first: Assignment) -
 
 
 def _select(jobs: dict[str, Assignment], longest: float | None) -> Any:
-    """Returns the worker of the running event's job, and starts that job's time limit."""
+    """Returns the worker of the running event's job. Starts that job's time limit if it differs from ``longest``, the
+    limit of the shared queue, and the event has none of its own."""
     attempt = current_attempt()
     headers = attempt.messages[0].headers
     job = jobs[h.name_of(headers)]

@@ -102,8 +102,8 @@ class Binding:
 
     @property
     def outbox_engine(self) -> Engine:
-        """The blocking engine with a pool of its own. Requests wait for the outbox while they have a connection, so
-        they may have emptied the application's pool."""
+        """A blocking engine for the outbox, with a pool of its own unless the database is in memory. Requests wait
+        for the outbox while they have a connection, so they may have emptied the application's pool."""
         its = self.blocking_engine
         if self._sync is None or self.is_in_memory:
             return its
@@ -189,11 +189,12 @@ class Binding:
         return next((each for each in binds_in(session) if self.owns(each)), None)
 
     def may_route_here(self, session: Session) -> bool:
-        """Returns whether a session chooses its engine by rules of its own, which may lead here for a later write."""
+        """Returns whether a session overrides ``get_bind``, and so may send a later write to the bound database."""
         return type(session).get_bind is not Session.get_bind
 
     def dispose(self, close: bool) -> None:
-        """Empties the pools. Without ``close`` the connections are left to the process that has opened them."""
+        """Empties the engines' pools, except those with a single connection. Without ``close``, and for async
+        engines, the connections are dropped but not closed, as a forked process needs."""
         for engine in self._engines():
             # A pool with one connection may hold a database in memory. Only its event loop can close an async one.
             if not isinstance(engine.pool, StaticPool | SingletonThreadPool):
@@ -250,7 +251,8 @@ def _is_flask(source: object) -> bool:
 
 
 def _bind_of(source: Any) -> Any:
-    """Returns the engine or connection of a source."""
+    """Returns the engine or connection of a source that was passed to ``bind``. Raises SettingsError if a session
+    factory has none, or several."""
     factory = getattr(source, "session_factory", source)
     its = factory.kw.get("bind") if hasattr(factory, "kw") else factory
     if its is None and len(engines := set((factory.kw.get("binds") or {}).values())) == 1:

@@ -28,7 +28,8 @@ def call_blocking(act: Callable[[], T]) -> T:
 
 
 def in_thread(act: Callable[[], T]) -> Awaitable[T]:
-    """Starts a function on another thread, which goes on if the task is cancelled."""
+    """Starts a function on another thread, and returns an awaitable for its result. If the task is cancelled, the
+    function and its statements go on."""
     loop, threads = asyncio.get_running_loop(), transaction_threads(os.getpid())
     context = copy_context()
     context.run(StatementScope.leave)  # so its statements are not cancelled either
@@ -36,7 +37,8 @@ def in_thread(act: Callable[[], T]) -> Awaitable[T]:
 
 
 async def call_on_session(session: Session | None, act: Callable[[], T]) -> T:
-    """Calls a function that uses the connections of a session, in the way that their driver needs."""
+    """Returns ``act()``, which may use the session's connections. In a transaction it runs in a greenlet for an async
+    driver, and on a thread for a blocking one other than SQLite's. Otherwise it is called directly."""
     if session is None or not session.in_transaction():
         return act()
     bind = next(binds_in(session), None)

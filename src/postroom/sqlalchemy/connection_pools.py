@@ -15,8 +15,8 @@ DEFAULT_OVERFLOW: Final = 10
 
 
 def connection_pools(binding: Binding) -> list[ConnectionPool]:
-    """Returns the pools that have a size. SQLAlchemy does not reveal ``max_overflow``. So a pool of the default size
-    gets the benefit of the default overflow, and the text for any other names both settings."""
+    """Returns the size of each bound engine's pool that has one, with a warning for when it is too small. SQLAlchemy
+    does not reveal ``max_overflow``, so only a pool of the default size is assumed to have the default overflow."""
     pools = []
     for is_async in (False, True):
         with suppress(SettingsError):  # the factory has no engine yet

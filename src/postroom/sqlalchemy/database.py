@@ -274,8 +274,9 @@ class _Greenlets:
 
 
 def _joined_only_for_writes(queue: str, uses: list[Use]) -> list[Use]:
-    """Returns the sessions that may hold an event only if they have written, because it would wait for long: those
-    that a background task has not used, and for a live event those of a worker or a WebSocket."""
+    """Returns those of ``uses`` that a publish joins only if they have written, because the event would wait for
+    long. These are the sessions that a background task has not used, and for a live event those of a worker or a
+    WebSocket, unless one of them is managed or has an explicit transaction."""
     scope = sessions.scope.get()
     if scope is None:
         return []
@@ -286,7 +287,8 @@ def _joined_only_for_writes(queue: str, uses: list[Use]) -> list[Use]:
 
 
 def _has_written(use: Use) -> bool:
-    """A transaction that has failed will never commit, so an event does not wait for it."""
+    """Returns whether the session has uncommitted writes. Returns False if its transaction has failed, because that
+    will never commit."""
     if (session := use.session()) is None:
         return False
     if sessions.was_not_awaited():  # the request's task may be using the connection

@@ -41,8 +41,8 @@ class EventSessions:
         self._is_over = False
 
     def end(self) -> list[Ending]:
-        """Returns what must be done at the end of the event. A session stays as it is while its thread or task is
-        still running, as it may be after a time limit."""
+        """Marks the event as over, and returns the calls that close its scoped sessions and, if it has failed, roll
+        back its transactions. A session whose thread or task still runs, as after a time limit, is left out."""
         self._is_over = True
         return self._endings(lambda owner: not self._is_running(owner))
 
@@ -66,7 +66,8 @@ class EventSessions:
 
     @contextmanager
     def on_thread(self, scope: Scope | None) -> Iterator[None]:
-        """Surrounds a call that the event has handed to a pool's thread, with or without its context."""
+        """Makes this event and ``scope`` current on a pool's thread, and marks the thread as busy meanwhile. If the
+        event has ended by the end of the block, it ends the sessions that the thread has left open."""
         thread, outer_event, outer_scope = threading.get_ident(), running.set(self), sessions.scope.set(scope)
         self._busy.add(thread)
         try:

@@ -78,7 +78,8 @@ _watched: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 
 
 def hold(uses: list[Use], held: Held) -> None:
-    """Adds a publish or a cancellation to the first of these sessions. Raises PostroomError."""
+    """Adds a publish or a cancellation to the first of these sessions, and notes the others as the sessions around
+    it. Raises PostroomError if the transaction for which it was called has been discarded."""
     sessions.refuse_if_late(held.name)
     uses[0].touch()
     held.scope, held.handling = sessions.scope.get(), id(sys.exception())
@@ -129,7 +130,7 @@ def uncommitted(event_id: str, binding: Binding) -> Uncommitted | None:
 
 
 def names() -> list[str]:
-    """Names everything that sessions hold."""
+    """Returns the descriptions of the publishes and cancellations that any session holds."""
     return [each.name for use in list(_held) for each in _events_of(use)]
 
 
@@ -142,7 +143,7 @@ def _events_of(use: Use) -> list[Held]:
 
 
 def before_commit(session: Session, use: Use) -> None:
-    """Writes what the session holds."""
+    """Writes the held events into the session's transaction, unless ``_has_place`` is false even after a flush."""
     if (events := _events_of(use)) and not _has_place(session, events[0].binding):
         session.flush()  # a session that routes its statements shows only now whether it writes to the bound database
         if not _has_place(session, events[0].binding):
@@ -162,7 +163,8 @@ def _write(session: Session, use: Use) -> None:
 
 
 def write_into(transaction: Transaction, use: Use) -> None:
-    """Writes what the session holds into its transaction. An event with ``connection=`` must not overtake it."""
+    """Writes the session's held events that are not written yet into its transaction. It is also called before a
+    publish with ``connection=``, which must not overtake them."""
     writes_of(transaction.connection).has_events = True
     named = len(transaction.written)
     for held in _events_of(use):
@@ -176,13 +178,15 @@ def write_into(transaction: Transaction, use: Use) -> None:
 
 
 def committed(use: Use) -> Publish:
-    """Forgets what a commit has written, and publishes the rest."""
+    """Removes a session's held events after its commit, and returns the ``Publish`` for those that were not
+    written."""
     holding = _held.pop(use, None)
     return None if holding is None else _publisher([each for each in holding.events if each.written_in is None])
 
 
 def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
-    """Discards what was published in a savepoint, or in the whole transaction."""
+    """Discards the events that were published in a savepoint, or without one all that the session holds. Earlier
+    events that were written inside the savepoint count as not written again."""
     if savepoint is None:
         _held.pop(use, None)
     elif (holding := _held.get(use)) is not None:
@@ -199,8 +203,8 @@ def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
 
 
 def before_response(use: Use) -> Publish:
-    """Publishes the events that depend on no write, and writes the others into their transaction. Raises
-    PostroomError or the database's error if an event cannot be stored."""
+    """Returns the ``Publish`` for the held events that depend on no write, and writes the others into their
+    transaction where it can. Raises PostroomError or the database's error if an event cannot be stored."""
     publish = _release_for_client(use)
     if (session := use.session()) is not None and (holding := _held.get(use)) and _can_store_early(session, holding):
         _write(session, use)
@@ -208,8 +212,8 @@ def before_response(use: Use) -> Publish:
 
 
 def before_chunk(started: int, use: Use) -> Publish:
-    """Publishes the events that depend on no write, before a chunk of a response that has started at this moment.
-    A transaction that the stream itself has begun explicitly keeps its events."""
+    """Returns the ``Publish`` for the held events that depend on no write, before a chunk of a streamed response. A
+    transaction that was begun explicitly after ``started``, the moment of the response's start, keeps its events."""
     transaction = None if (session := use.session()) is None else session.get_transaction()
     is_explicit = transaction is not None and transaction.origin is SessionTransactionOrigin.BEGIN
     if session is not None and is_explicit and writes_of(session).began > started:
@@ -241,14 +245,18 @@ def _can_store_early(session: Session, holding: _Holding) -> bool:
 
 
 def scope_ended(use: Use) -> Publish:
-    """Publishes the events that depend on no write, for a session that outlives its request, worker or step."""
+    """Returns the ``Publish`` for the held events that depend on no write, when a session outlives its request,
+    worker or step. The other events stay held, and so do all those of a managed session."""
     if use.managed or (holding := _held.get(use)) is None:
         return None
     return _release(use, [each for each, depends in _dependence(holding).items() if depends is False])
 
 
 def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -> Publish:
-    """Settles all that a session holds when nothing will commit it. ``error`` is the exception that has ended it."""
+    """Returns the ``Publish`` for the held events that depend on no write, when nothing will commit a session, and
+    discards the others with a warning. A managed session keeps the former.
+
+    ``error`` is the exception that has ended the session. Without ``may_ask``, the database is not queried."""
     if (holding := _held.get(use)) is None:
         return None
     depends = _dependence(holding, may_ask)
@@ -261,7 +269,8 @@ def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -
 
 
 def collect_in(managed: Use) -> None:
-    """Passes to the session of ``once`` what the readers that its worker has left open still hold."""
+    """Moves the events that depend on no write from the sessions that a ``once`` worker has left open to its
+    ``managed`` session."""
     seen: set[Use] = set()
     while (
         inner := {use for use in list(_held) if any(managed in dict(each.outer) for each in _events_of(use))} - seen
@@ -272,14 +281,15 @@ def collect_in(managed: Use) -> None:
 
 
 def release_unchanged() -> None:
-    """Publishes what the sessions without changes hold after their last commit, as if they were closed now."""
+    """Publishes the held events that depend on no write, of every session that has committed before."""
     for use in list(_held):
         if use.committed and (publish := scope_ended(use)) is not None:
             publish()
 
 
 def _dependence(holding: _Holding, may_ask: bool = True) -> dict[Held, bool | None]:
-    """Returns for each event whether it shares the fate of uncommitted writes, or None if that cannot be known."""
+    """Returns for each held event whether it depends on uncommitted writes, or None if that cannot be known. Without
+    ``may_ask``, the database is not queried."""
     writes = holding.writes
     if may_ask and (answer := writes.exist()) is not None:
         return dict.fromkeys(holding.events, answer)
@@ -299,8 +309,9 @@ def _dependence_without_answer(held: Held, writes: Writes) -> bool | None:
 
 
 def _release(use: Use, events: list[Held], error: BaseException | None = None) -> Publish:
-    """Takes these events from a session that has not written. Each passes to the session around it, or else is
-    published, unless the code that published it has failed."""
+    """Removes these events from a session that has not written, and returns the ``Publish`` for those that no open
+    session around it takes over. An event is discarded with a warning if the code that published it has failed before
+    the session committed, or if a session around it was rolled back."""
     if (holding := _held.get(use)) is None:  # another thread has settled them
         return None
     leaving, remaining = set(events), []

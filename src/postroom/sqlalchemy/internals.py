@@ -32,7 +32,8 @@ _closing_for: Final[ContextVar[BaseException | None]] = ContextVar("postroom_clo
 
 @cache
 def wrap_sessions(create: Around, roll_back: Around, close: Around) -> None:
-    """Surrounds these methods for all sessions of the process. It is idempotent."""
+    """Patches ``Session`` so that ``create`` wraps its constructor, ``roll_back`` its ``rollback``, and ``close`` its
+    ``close``, ``reset`` and ``invalidate``. It is idempotent."""
     methods = {"__init__": create, "rollback": roll_back, "close": close, "reset": close, "invalidate": close}
     for name, around in methods.items():
         setattr(Session, name, _wrapped(getattr(Session, name), around))
@@ -48,7 +49,8 @@ def _wrapped(method: Callable[..., None], around: Around) -> Callable[..., None]
 
 @cache
 def wrap_async_sessions(kind: Any) -> None:
-    """Makes ``closing_error`` work for ``AsyncSession``, which closes in another task and on another stack."""
+    """Patches ``kind``, the class ``AsyncSession``, so that ``closing_error`` sees the caller's exception, although
+    such a session closes in another task and on another stack."""
 
     def passing_the_exception(method: Any) -> Any:
         @wraps(method)
@@ -125,7 +127,8 @@ class BorrowedConnection(Connection):
         """Runs in the place of ROLLBACK."""
 
     def savepoint_name(self) -> str | None:
-        """Returns a name that is unique in the lender's transaction. Each connection would count from 1."""
+        """Returns None for SQLAlchemy's default. A subclass returns a name that is unique in the lender's
+        transaction, because each connection would count from 1."""
         return None
 
     def leave(self) -> None:

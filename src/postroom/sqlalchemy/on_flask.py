@@ -15,7 +15,8 @@ _END: Final = object()
 
 
 def follow_requests(flask: Any) -> None:
-    """Connects to the signals of the module ``flask``. It is idempotent."""
+    """Gives every Flask request a ``Scope``, by connecting to the signals of the module ``flask``. It is
+    idempotent."""
     flask.request_started.connect(_started)
     flask.request_finished.connect(_finished)
     flask.request_tearing_down.connect(_tearing_down)
@@ -31,7 +32,8 @@ def _started(app: Any, **_: Any) -> None:
 
 
 def _finished(app: Any, response: Any, **_: Any) -> None:
-    """Stores the request's events. If this raises, Flask answers with its error page instead."""
+    """Stores the request's held events, and wraps a streamed body in ``_Stream``. With a status of 400 or more, it
+    only marks the scope as failed. If this raises, Flask answers with its error page instead."""
     if not isinstance(scope := sessions.scope.get(), _Request):
         return
     scope.failed = response.status_code >= 400  # Flask has already turned the view's exception into a response

@@ -86,8 +86,8 @@ def _adopt_sessions_of_middleware(request: Any, scope: Scope) -> None:
 
 
 def _leave_to_middleware(scope: Scope) -> None:
-    """Passes the sessions that middleware has opened to the scope around it. Once the response has started, that
-    middleware may be ending them in another task."""
+    """Moves the sessions that were opened before this scope from its ``holding`` to that of the outer scope. Once the
+    response has started, the middleware that has opened them may be ending them in another task."""
     if (outer := scope.outer) is not None:
         for use in [each for each in scope.holding if each.number < scope.began]:
             outer.holding[use] = scope.holding.pop(use)

@@ -39,7 +39,7 @@ class Outbox:
         return []
 
     def open(self) -> OutboxDatabase:
-        """Opens the outbox on a blocking connection. Raises OutboxError."""
+        """Opens the outbox on a blocking connection, after trying to create missing tables. Raises OutboxError."""
         if not self._exists and current().test_relay is None and not self._binding.is_broker:
             with suppress(PostroomError):  # the first statement reports what is wrong
                 self._create()

@@ -35,7 +35,8 @@ def around_worker(handler: Handler) -> Handler:
 
 @contextmanager
 def blocking_event() -> Iterator[None]:
-    """Surrounds a worker that is not async, or a function of ``on_buried``."""
+    """Gives a blocking worker, or a function of ``on_buried``, a scope and sessions of its own. Afterwards it closes
+    the scoped sessions, and after a failure rolls back the transactions that the block has begun."""
     event = EventSessions(Scope(is_long=True))
     try:
         with _running(event), blocking_scope(event.scope):
@@ -73,7 +74,8 @@ def _running(event: EventSessions) -> Iterator[None]:
 
 @contextmanager
 def blocking_scope(scope: Scope) -> Iterator[None]:
-    """Enters a scope. If a session outlives it and holds events, its end waits for the broker."""
+    """Makes ``scope`` current, and marks it as failed if the block raises. Afterwards it settles the events that open
+    sessions still hold, which may wait for the broker."""
     try:
         with _entered(scope):
             yield
@@ -104,7 +106,8 @@ def _entered(scope: Scope) -> Iterator[None]:
 
 
 def settle(scope: Scope, how: Settle) -> None:
-    """Settles the events that sessions hold for this scope. Raises what ``how`` and the publish raise."""
+    """Calls ``how`` for each idle session that holds events of this scope, and publishes what it releases. Raises
+    what ``how`` and the publish raise."""
     for use in _holders(scope):
         if (publish := how(use)) is not None:
             publish()

@@ -236,8 +236,9 @@ def joining(session: Any) -> Iterator[None]:
 
 @contextmanager
 def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
-    """Hides the sessions that this context has opened so far. ``uses`` take the place of all other candidates, and
-    with None the usual rules apply to the sessions that are opened from now on."""
+    """Hides the sessions that this context has opened so far, for the block. The candidates for a publish are then
+    ``uses`` and the sessions opened in the block. With None, the scope's and the scoped sessions count too, as
+    usual."""
     chosen, entries = _chosen.set(uses), _entries.set(())
     try:
         yield
@@ -247,7 +248,7 @@ def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
 
 
 def for_thread(act: Callable[[], T], uses: Sequence[Use]) -> Callable[[], T]:
-    """Returns a function that calls ``act`` on another thread, where it finds these sessions."""
+    """Returns a function for another thread to call. It calls ``act`` so that its publishes join these sessions."""
     called_in = _called_in.get() or _first_of(uses)
 
     def call() -> T:
@@ -258,7 +259,8 @@ def for_thread(act: Callable[[], T], uses: Sequence[Use]) -> Callable[[], T]:
 
 
 def for_task(start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[Any, Any, T]:
-    """Returns a coroutine that awaits ``start()``. It finds the caller's sessions even if another task runs it."""
+    """Returns a coroutine that awaits ``start()``. Its publishes join the caller's sessions even if another task runs
+    it."""
     try:
         uses = candidates(binding)
     except SettingsError:
@@ -319,7 +321,8 @@ def known_use(session: Session) -> Use | None:
 
 
 def note(session: Session) -> Use:
-    """Records that the session is used in this context."""
+    """Records that the calling code uses the session, so that publishes in this context can join it. Returns its
+    ``Use``."""
     use = use_of(session)
     use.touch()
     if _list(use, use.user.task) and use.user.is_pooled:

@@ -33,7 +33,8 @@ _current: ContextVar["SharedTransaction | None"] = ContextVar("postroom_shared_t
 
 
 def current_transaction() -> "SharedTransaction | None":
-    """Returns the transaction of this context. A task that a worker has started may outlive it."""
+    """Returns the shared transaction of this context, or None if there is none or it has ended. A task that a worker
+    has started may outlive the transaction."""
     transaction = _current.get()
     return transaction if transaction is not None and transaction.is_open else None
 
@@ -59,7 +60,8 @@ class SharedTransaction:
         self._outsiders: dict[Connection, Mark] = {}
 
     def run(self, act: Callable[[], T]) -> T:
-        """Calls ``act`` in the transaction, and commits unless it raises."""
+        """Calls ``act`` in the transaction, and returns its result. Unless it raises, this commits and runs the
+        ``after_commit`` callbacks, which a nested transaction leaves to the outer one."""
         _intercept_connections()
         connection = self.connection
         refuse_autocommit(connection, self._queue)
@@ -85,7 +87,8 @@ class SharedTransaction:
         return done
 
     def can_commit(self) -> bool:
-        """Returns whether a commit would store what the guests have committed, and nothing else."""
+        """Returns whether a commit would store what the guests have committed, and nothing else. If not, ``failure``
+        says why."""
         if self.connection.invalidated or not self.connection.connection.is_valid:
             self.failure = "its connection was lost or closed"
         elif not self.failure and any(map(self.has_written, self._open)):
@@ -105,14 +108,16 @@ class SharedTransaction:
     # What other connections to the bound database do
 
     def before_outside_statement(self, connection: Connection, context: Any) -> None:
-        """Refuses a statement that is known to be a write. Any other is judged after it has run."""
+        """Raises PostroomError for a known write to the bound database on a connection outside this transaction. Any
+        other statement on such a connection is noted for ``after_outside_statement``."""
         if self._is_outside(connection, context):
             if evidence_of(context) is Evidence.WRITES:
                 self._refuse_outside_write(connection)
             self._outsiders[connection] = Mark(connection)
 
     def after_outside_statement(self, connection: Connection) -> None:
-        """Refuses a statement that has written, and discards its connection, so that nothing can commit it."""
+        """Raises PostroomError if a statement outside this transaction has written, and invalidates its connection,
+        so that nothing can commit the write."""
         mark = self._outsiders.pop(connection, None)
         if mark is not None and (mark.evidence is Evidence.WRITES or mark.has_written()):
             connection.invalidate()
@@ -197,7 +202,8 @@ class SharedTransaction:
             self.failure = f"the database has ended it ({error.orig})"
 
     def _end_turn(self) -> None:
-        """Attributes the writes since the mark to the guest that has run the latest statement."""
+        """Attributes the writes since the mark to the guest that has run the latest statement, flags the guests with
+        later savepoints as entangled, and advances the mark."""
         guest = self._latest
         # If the database does not answer, a statement has failed, and only the guest's rollback can repair that.
         if guest is not None and self._mark.advance() is not False and guest in self._open:
@@ -206,8 +212,9 @@ class SharedTransaction:
                 later.is_entangled = True
 
     def _withdraw(self, guest: "Guest") -> bool:
-        """Ends a guest's transaction. Returns whether its savepoint can be ended too, which also ends all later ones.
-        That of a reader stays if others have run statements since, which may have set savepoints of their own."""
+        """Removes a guest from the open ones, and returns whether its savepoint can be ended, which also ends all
+        later ones. It can if no other guest has run a statement since, or if only this one has written. Other guests
+        may have set savepoints of their own."""
         place = self._open.index(guest)
         has_others_writes = guest.is_entangled or any(each.is_writer for each in self._open[place + 1 :])
         can_end = not guest.is_followed or (guest.is_writer and not has_others_writes)
@@ -247,8 +254,9 @@ class Guest(BorrowedConnection):
             self.leave()
 
     def invalidate(self, exception: BaseException | None = None) -> None:
-        """SQLAlchemy calls this if a time limit interrupts a statement. PostgreSQL would go on with it, and keep its
-        locks, even after the connection is closed. The async drivers cancel it by themselves."""
+        """Invalidates the shared connection, and closes all guests. SQLAlchemy calls this if a time limit interrupts
+        a statement. With a blocking driver for PostgreSQL it first cancels the statement, which would go on and keep
+        its locks."""
         if self.closed:
             return
         if self.dialect.name == "postgresql" and not self.dialect.is_async:
@@ -293,7 +301,8 @@ def refuse_autocommit(connection: Connection, queue: str) -> None:
 
 
 def _begin_on_sqlite(connection: Connection) -> None:
-    """Python's sqlite3 begins no transaction before a savepoint, whose release would then commit."""
+    """Runs BEGIN on SQLite if the driver is in no transaction. Python's sqlite3 begins none before a savepoint, whose
+    release would then commit."""
     drivers: Any = connection.connection.driver_connection
     if connection.dialect.name == "sqlite" and not drivers.in_transaction:
         connection.exec_driver_sql("BEGIN")

@@ -26,8 +26,9 @@ _has_tables: WeakSet[Engine] = WeakSet()
 
 
 def source_of(binding: Binding) -> Engine | Connection:
-    """Returns what this thread connects to. In a greenlet of SQLAlchemy that is the blocking facade of the async
-    engine, whose calls do not block the event loop. A connection is one whose transaction belongs to a test."""
+    """Returns the engine or connection for the inbox and the results: that of the test if there is one, and otherwise
+    the blocking engine. In a greenlet of SQLAlchemy it is the async engine's blocking facade, whose calls do not
+    block the event loop."""
     if (test_relay := current().test_relay) is not None and (its := test_relay.database(binding)) is not None:
         source: Engine | Connection = its
         return source
@@ -37,7 +38,8 @@ def source_of(binding: Binding) -> Engine | Connection:
 
 
 def connected(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
-    """Calls ``act`` with a connection to a database that has Postroom's tables."""
+    """Calls ``act`` with a connection from ``source``, and returns its result. It first creates Postroom's missing
+    tables, as temporary ones if ``source`` is a test's connection."""
     if (test_relay := current().test_relay) is not None and source.dialect.is_async and not in_greenlet():
         return test_relay.on_loop(lambda: connected(source, act))
     if isinstance(source, Connection):

@@ -21,7 +21,8 @@ _CLOSING: Final = "postroom.closing"
 
 
 def track_sessions() -> None:
-    """Begins to follow sessions. It is idempotent."""
+    """Installs the wrappers and listeners that track the use, writes, commit, rollback and close of every session. It
+    is idempotent."""
     internals.wrap_sessions(_create, _roll_back, _close)
     if (module := sys.modules.get("sqlalchemy.ext.asyncio")) is not None:
         internals.wrap_async_sessions(module.AsyncSession)
@@ -134,7 +135,8 @@ def _after_soft_rollback(session: Session, transaction: SessionTransaction) -> N
 
 
 def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
-    """SQLAlchemy calls this however the transaction has ended, also if its rollback has failed."""
+    """Updates a session's ``Use`` when its outermost transaction ends. After a commit it publishes the events that
+    are still held, and after a rollback it discards them. SQLAlchemy calls this even if the rollback has failed."""
     if transaction.parent is not None:
         return
     is_committed, closing = session.info.pop(_COMMITTED, False), session.info.get(_CLOSING)

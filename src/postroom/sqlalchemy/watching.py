@@ -24,14 +24,17 @@ _CHECKS_CLIENT: Final = "postroom.checks_client"
 
 @cache
 def watch_connections() -> None:
-    """Begins to watch connections. It is idempotent."""
+    """Installs the listeners that tie each connection to the event that uses it, so that its statements can be
+    cancelled. It is idempotent."""
     event.listen(Pool, "checkout", _taken)
     event.listen(Engine, "engine_connect", _connected)
     event.listen(Engine, "before_cursor_execute", _executes)
 
 
 def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
-    """Ends the watch of the previous use. The new one covers ``Engine.raw_connection``, the usual way to COPY."""
+    """Ends a connection's previous watch at its checkout, and raises DisconnectionError, so that the pool replaces
+    it, if a statement was cancelled on it. An event's psycopg connection gets a new watch, which covers
+    ``Engine.raw_connection``, the usual way to COPY."""
     if entry.record_info and (earlier := entry.record_info.pop(_WATCH, None)) is not None and earlier.end():
         raise DisconnectionError("a statement of an interrupted event was cancelled on this connection")
     if StatementScope.current() is not None:
@@ -41,7 +44,8 @@ def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnec
 
 
 def _connected(connection: Connection) -> None:
-    """Runs ``check_client`` once in the life of a connection. Without a pool, that would be once for each use."""
+    """Runs ``check_client`` on an idle PostgreSQL connection the first time that an event uses it. It is skipped
+    without a real pool, where it would run for each use."""
     if (
         StatementScope.current() is None
         or connection.dialect.name != "postgresql"
@@ -101,7 +105,7 @@ def _driver_of(connection: Connection) -> drivers.DriverConnection | None:
 
 @contextmanager
 def _beside(pool: Pool) -> Iterator[PoolProxiedConnection]:
-    """Opens a connection as the pool would. The pool itself may have none left."""
+    """Yields a new connection from a temporary copy of the pool, because the pool itself may have none left."""
     other = pool.recreate()
     try:
         with closing(other.connect()) as connection:

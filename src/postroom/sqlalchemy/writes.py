@@ -106,7 +106,8 @@ class Mark:
         )
 
     def advance(self) -> bool | None:
-        """Returns what ``has_written`` does, and moves the mark to the present."""
+        """Moves the mark to the present, and returns whether the connection has written since its old position.
+        Returns None if the database does not answer."""
         before = self._changes
         self.reset()
         return None if before is None or self._changes is None else self._changes != before
@@ -122,7 +123,8 @@ class Mark:
         return self._tally.errors - self._errors
 
     def _ask_on_loop(self, loop: asyncio.AbstractEventLoop) -> bool | None:
-        """Asks an async connection from blocking code. If its loop cannot run meanwhile, the evidence decides."""
+        """Returns ``has_written`` for an async connection, by running it on its event loop from blocking code. If the
+        loop cannot run meanwhile, or does not answer in time, ``evidence`` decides."""
         if loop.is_running() and loop is not asyncio._get_running_loop():
             answer = asyncio.run_coroutine_threadsafe(run_in_greenlet(self.has_written), loop)
             with suppress(TimeoutError):
@@ -177,7 +179,8 @@ class Writes:
         self._written_before: dict[weakref.ref[SessionTransaction], list[Mark]] = {}
 
     def begin(self, mark: Mark) -> None:
-        """Adds a connection. In tests several sessions share one, and none must be taken for the others' writes."""
+        """Adds the mark of a connection that the session has taken. In tests several sessions share a connection, so
+        the marks of the others that have not written are noted for ``end`` to reset."""
         others = mark._tally.marks
         self._paused += [each for each in others if each._ask is None and each.has_written() is False]
         others.add(mark)
@@ -188,7 +191,8 @@ class Writes:
         self._written_before = {**before, weakref.ref(savepoint): [*filter(Mark.has_written, self._counted())]}
 
     def undo_savepoint(self, savepoint: SessionTransaction) -> None:
-        """Forgets the writes of a savepoint that is rolled back. A counter goes on counting them."""
+        """Resets the marks that had no writes before a savepoint that is rolled back. Except on PostgreSQL, writes
+        are detected by a counter, which a rollback does not decrease."""
         written = self._written_before.get(weakref.ref(savepoint), self.marks)
         for mark in self._counted():
             if mark not in written:
@@ -263,7 +267,7 @@ def evidence_of(context: Any) -> Evidence:
 
 @cache
 def count_statements() -> None:
-    """Begins to keep the tallies of all connections. It is idempotent."""
+    """Installs the listeners that count the statements and errors of every connection. It is idempotent."""
     event.listen(Engine, "after_cursor_execute", _executed)
     event.listen(Engine, "handle_error", _failed)
 

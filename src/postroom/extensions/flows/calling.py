@@ -52,7 +52,8 @@ def idempotency_key() -> str:
 
 @contextmanager
 def idempotent(key: Callable[[], str]) -> Iterator[None]:
-    """Surrounds the call of a step's function. ``key`` implements ``idempotency_key``."""
+    """Makes ``idempotency_key`` return ``key()`` while a step's function runs, and enters the database's
+    ``around_step``. Turns asyncio's CancelledError into PostroomError, so that it fails the step."""
     token, database = _key.set(key), current().database
     try:
         with nullcontext() if database is None else database.around_step():
@@ -68,7 +69,8 @@ def idempotent(key: Callable[[], str]) -> Iterator[None]:
 
 @asynccontextmanager
 async def idempotent_async(key: Callable[[], str]) -> AsyncIterator[None]:
-    """Surrounds the call of a step's function in an async flow."""
+    """Makes ``idempotency_key`` return ``key()`` while a step of an async flow runs, and enters the database's
+    ``around_async_step``."""
     token, database = _key.set(key), current().database
     try:
         async with nullcontext() if database is None else database.around_async_step():
@@ -102,8 +104,8 @@ async def call_in_thread(act: Callable[[], T]) -> T:
 
 
 async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
-    """Does what ``call_in_thread`` does, but only the consumer can interrupt it. Returns whether something else, such
-    as ``asyncio.timeout``, has cancelled the task meanwhile."""
+    """Calls ``act`` on a thread and waits for its end, unless the consumer interrupts the attempt. Returns whether
+    something else, such as ``asyncio.timeout``, has cancelled the task meanwhile."""
     import asyncio
     from concurrent.futures import Future
 
@@ -127,15 +129,17 @@ async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
 
 @cache
 def _threads(pid: int) -> "ThreadPoolExecutor":
-    """Returns the threads of a process. The loop's own executor has too few for flows that wait for one commit."""
+    """Returns the thread pool for the steps of the process ``pid``. The loop's own executor has too few threads for
+    flows that wait for one commit."""
     from concurrent.futures import ThreadPoolExecutor
 
     return ThreadPoolExecutor(MAX_THREADS, "postroom-step")
 
 
 async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float | None) -> T:
-    """Awaits a step. Unless its event is cancelled, a cancellation of the task becomes an ordinary failure of the
-    step, which counts towards its ``max_attempts``. It also cancels the step's database statements."""
+    """Awaits a step for at most ``limit`` seconds, and returns its result. Unless its event is cancelled, a
+    cancellation of the task cancels the step's database statements and becomes an ordinary failure of the step, which
+    counts towards its ``max_attempts``."""
     import asyncio
 
     with StatementScope() as its:
@@ -150,7 +154,8 @@ async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: fl
 
 
 async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, its: StatementScope) -> T:
-    """Raises TimeLimitReached after ``limit`` seconds. The consumer's own limit follows if the step goes on."""
+    """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step and the statements in the
+    scope ``its``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
     import asyncio
 
     attempt.restart_time_limit(limit + TIME_LIMIT_MARGIN)

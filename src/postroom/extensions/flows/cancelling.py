@@ -27,7 +27,8 @@ TRANSACTION_TIMEOUT: Final = 2.0
 
 
 def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-    """Implements ``Extension.cancel``."""
+    """Cancels an event, and also its flow if it has one, for ``Extension.cancel``. In a transaction the flow is
+    cancelled by a signal that is published at the commit. ``proceed`` cancels the event in the broker."""
     queue, event_id, database = request.queue, request.event_id, current().database
     if request.connection is None and (database is None or not database.in_transaction()):
         if not _may_have_flow(queue, event_id):
@@ -42,7 +43,8 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> 
 
 
 def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Callable[[], bool | None]) -> bool | None:
-    """Cancels a flow that has begun. Otherwise it calls ``proceed``, which cancels the event in the broker."""
+    """Cancels a flow that has begun, and returns False for one that has ended. Otherwise it returns the answer of
+    ``proceed``, which cancels the event in the broker ``its``. With ``running``, an executing flow is interrupted."""
     results = results_beside(its, queue)
     if results is None:
         return proceed()
@@ -61,7 +63,8 @@ def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Calla
 
 
 def _cancel_in_broker(its: Broker, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
-    """Calls ``proceed``. If the event is a step, it also fails that step if the broker can say which one it is."""
+    """Cancels the event by calling ``proceed``, and returns its answer. If the broker shows that the cancelled event
+    was a step of a flow, it also fails that step."""
     found = its.find(queue, event_id) if event_id.startswith(ID_PREFIX) else None
     answer = proceed()
     if answer and found is not None and h.STEP in found.headers:
@@ -71,8 +74,9 @@ def _cancel_in_broker(its: Broker, queue: str, event_id: str, proceed: Callable[
 
 
 def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> bool:
-    """Returns whether the queue's worker is a flow. A process that has not imported the worker asks the broker
-    whether it has checkpoints of this event, or a queue for signals."""
+    """Returns whether the queue's worker is a flow. A process that has not imported the worker asks the broker for an
+    unfinished flow with this id, or a queue for signals. Without an answer within ``timeout`` seconds, it logs a
+    warning and returns False."""
     if queue in current().registry.assignments:
         return signals.has_flow(queue)
 

@@ -15,8 +15,8 @@ from .contents import Kept, in_kept, kept_rows
 
 
 def erase_event(erasure: Erasure, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
-    """Implements ``Extension.erase_event``. The event of a flow that has begun counts as erased, because ``erase``
-    reports on the flow."""
+    """Cancels a waiting event that ``postroom erase`` has found, and returns the answer. The event of an unfinished
+    flow is only noted in ``erasure.kept`` and counts as erased, because ``erase`` handles the flow."""
     own = _own_row(erasure, queue, event_id)
     if own is None:
         return cancel(erasure.broker, queue, event_id, False, proceed)
@@ -27,7 +27,8 @@ def erase_event(erasure: Erasure, queue: str, event_id: str, proceed: Callable[[
 
 
 def erase(erasure: Erasure) -> None:
-    """Implements ``Extension.erase``."""
+    """Counts the results, checkpoints and flows that contain the value, in the broker and in the application's
+    database. With ``erasure.delete`` it deletes them, but only cancels a flow that has neither ended nor died."""
     counted_once: set[tuple[str, str]] = set()  # an event can have rows in both tables
     if erasure.broker.results is not None:
         with erasure.place("The results in the broker"):
@@ -66,7 +67,8 @@ def _erase_in(table: ResultsTable, erasure: Erasure, counted_once: set[tuple[str
 
 
 def _matching(table: ResultsTable, erasure: Erasure) -> Mapping[str, set[str]]:
-    """Returns the ids of the events with the value in this table, by queue, and takes those of ``Erasure.kept``."""
+    """Returns the ids of the events with the value in this table, by queue. The result includes the ids in
+    ``erasure.kept``, which is emptied."""
     found, erasure.kept = erasure.kept, defaultdict(set)
     for kept in kept_rows(table):
         if in_kept(erasure.value, kept):

@@ -47,8 +47,8 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
 
 
 async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act: "partial[Any]") -> Encoded:
-    """Calls ``run``, which calls ``in_transaction``, with a blocking form of a step of an async flow. A plain
-    function runs in a thread, and an async one on the event loop."""
+    """Runs the step ``act`` of an async flow in a transaction, and returns its encoded result. ``run`` passes a
+    blocking function to ``in_transaction``. A plain step runs in a thread, and an async one on the event loop."""
     if not is_async(act.func):
         return await _on_thread(run, act)
     bridge = _bridge(act.func)
@@ -56,8 +56,9 @@ async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act:
 
 
 async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[[], Any]) -> Encoded:
-    """The thread goes on if the task is cancelled. So its transaction is then rolled back, or, if it has begun to
-    commit, awaited. Otherwise it could commit after the flow has been told that the step has failed."""
+    """Calls ``run(act)`` on a thread, and returns its result. If the task is cancelled, the transaction is rolled
+    back, or awaited if it has begun to commit. Otherwise it could commit after the step has been reported as
+    failed."""
     import asyncio
 
     decided, ended = new_lock(), threading.Event()
@@ -84,7 +85,8 @@ async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[
 
 
 def check_step(function: Callable[..., Any], may_be_async: bool, once: bool) -> None:
-    """Raises DeclarationError if the function cannot be called as a step, or not ``once``."""
+    """Raises DeclarationError if the function cannot be called as a step, or if it is async and is to run ``once``
+    although the application's database has no async transactions."""
     inner = function.func if isinstance(function, partial) else function
     if once and callable(inner) and is_async(inner):
         _bridge(inner)

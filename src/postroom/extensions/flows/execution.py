@@ -131,7 +131,8 @@ class Execution:
         raise self._leave
 
     def _refuse_under_timeout(self, operation: str) -> None:
-        """Call it before an operation that suspends the flow is stored. One that has begun already goes on."""
+        """Unwinds the function with a DeclarationError if the operation is inside ``asyncio.timeout``. Call it before
+        a new operation that suspends the flow is stored. One that has begun already goes on."""
         if self.is_under_timeout:
             self.refuse(
                 f"has awaited {operation!r} inside asyncio.timeout, which would never fire, because the flow is "
@@ -149,17 +150,18 @@ class Execution:
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether EventCancelled has yet to be raised."""
+        """Whether the flow is cancelled, and this replay has not raised EventCancelled yet."""
         return self._cancellation is None and bool(self.journal.record.cancellation)
 
     @property
     def _cancels_next_step(self) -> bool:
-        """A step that a deploy has inserted runs even in a cancelled flow, which must get back to where it was, and
-        to the ``except`` that compensates there."""
+        """Whether the flow is cancelled and the replay has passed its last checkpoint. Before that, even a step that
+        a deploy has inserted runs, so that the flow gets back to the ``except`` that compensates."""
         return self.is_cancelled and not self._history.is_replaying
 
     def _check_cancelled(self, name: str, is_over: bool = False) -> None:
-        """Raises EventCancelled where it was raised before, or else at the first operation that is not over."""
+        """Raises EventCancelled if the flow ``is_cancelled``, and records the operation ``name`` as the place. An
+        operation that ``is_over`` raises it only if it is the recorded place already."""
         if not self.is_cancelled or (is_over and name != self.journal.record.cancelled_at):
             return
         if name != self.journal.record.cancelled_at:
@@ -172,7 +174,8 @@ class Execution:
     def find_step(
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions, once: bool
     ) -> Step:
-        """Returns a step with its checkpoint, if it has one. It does no I/O."""
+        """Checks a step's function, and returns the ``Step`` for this call, with its checkpoint if it has one. It
+        advances the replay, and does no I/O."""
         check_step(function, self.definition.is_async, once)
         self.journal.has_transactions |= once
         inner, arguments = function, (args, kwargs)
@@ -189,8 +192,10 @@ class Execution:
         return step
 
     def start(self, step: Step) -> None:
-        """Prepares a step that has no checkpoint. It does no I/O unless it runs ``once`` or the flow is
-        cancelled."""
+        """Gives a step without a checkpoint its idempotency key, starts its time limit, and reports it as progress.
+        Raises EventCancelled in a cancelled flow, and Retry if the step is to run in a new delivery.
+
+        It does no I/O unless the step runs ``once`` or the flow is cancelled."""
         if step.source is None:
             step.key, step.source = self._new_key(step.call), step.call.source()
         # A transaction that has committed is a finished step, even if its process died before the checkpoint.
@@ -223,8 +228,9 @@ class Execution:
         return key
 
     def use_key(self, step: Step) -> str:
-        """Implements ``idempotency_key``. Another thread reserves the key, so that the write is no part of a
-        transaction that the step has opened. If that takes too long, ``fail`` makes up for it."""
+        """Returns the step's idempotency key, and reserves it at its first use. Another thread does the write, so
+        that it is no part of a transaction that the step has opened. If that takes too long, ``fail`` reserves the
+        key."""
         if not (step.uses_key or step.has_begun or step.once):
             with suppress(TimeoutError):
                 apart(partial(self._reserve_key, step), "postroom-key", RESERVE_TIMEOUT)
@@ -237,8 +243,8 @@ class Execution:
             self.journal.reserve_key(step.key, step.name, step.source.text())
 
     def _keep_key_if_used(self, step: Step, error: BaseException) -> None:
-        """Leaves the key of a failed attempt reserved if it may have had an effect. Otherwise a deploy is free to
-        correct the step's arguments."""
+        """Reserves the idempotency key of a failed attempt that has used it, and releases a new key of a ``once``
+        step that has not committed. Without a reserved key, a deploy is free to correct the step's arguments."""
         if step.uses_key:
             self._reserve_key(step)
         elif step.once and not step.has_begun and isinstance(error, Exception):  # after a time limit, it may commit
@@ -247,7 +253,8 @@ class Execution:
                     self.journal.release_key(step.key)
 
     def encode(self, step: Step, value: Any) -> Encoded:
-        """Returns a step's result as it is stored. A result that does not fit fails the flow at once."""
+        """Returns a step's result as JSON, with its shape. Raises DeclarationError, which fails the flow at once, if
+        the result is not JSON of the annotated type or is too large."""
         try:
             return step.type.encode(value, self.definition.queue.max_bytes)
         except WrongReply as error:
@@ -264,20 +271,23 @@ class Execution:
         step.row = self.journal.checkpoint(step.name, StepState.DONE, *self._finished(step, result))
 
     async def try_finish(self, step: Step, result: Encoded) -> bool:
-        """Does what ``finish`` does without blocking, or returns False."""
+        """Tries to checkpoint a step's result without blocking, and returns whether it did. If not, call
+        ``finish``."""
         step.row = await self.journal.try_checkpoint(step.name, *self._finished(step, result))
         return step.row is not None
 
     def _finished(self, step: Step, result: Encoded) -> tuple[str, bytes]:
-        """Returns the source and the body of a step's checkpoint, whose storing gets a time limit of its own."""
+        """Returns the source and the body of a finished step's checkpoint, and restarts the time limit for storing
+        it."""
         assert step.source is not None
         self._attempt.restart_time_limit()
         body, shape = result
         return structs.replace(step.source, shape=shape).text(), body
 
     def fail(self, step: Step, error: BaseException) -> None:
-        """Raises StepFailed after the step's last attempt, unless its transaction has committed, which finishes it.
-        After an earlier attempt it unwinds the function, so that it is retried."""
+        """Handles a step's exception. If attempts are left, it raises the exception again, so that the event is
+        retried. After the last one it checkpoints the failure and raises StepFailed, unless the step's transaction
+        has committed, which finishes the step."""
         assert step.source is not None
         self._attempt.restart_time_limit()
         if self._leave is not None:
@@ -299,8 +309,8 @@ class Execution:
             self._raise(structs.replace(failure, traceback="").exception(step.name), error)
 
     def result_of(self, step: Step) -> Any:
-        """Returns what a step's checkpoint holds, or raises its failure. It does no I/O unless the flow is
-        cancelled."""
+        """Returns the result in a step's checkpoint. Raises StepFailed for a failed step, and EventCancelled if the
+        flow is cancelled at this step. It does no I/O unless the flow is cancelled."""
         row = step.row
         assert row is not None
         self._check_cancelled(step.name, is_over=row.state != StepState.CANCELLED)
@@ -320,7 +330,9 @@ class Execution:
     # Steps in events of their own
 
     def parallel(self, items: Items, options: StepOptions, return_exceptions: bool) -> list[Any]:
-        """Publishes an event for each item, as one step, and returns the results."""
+        """Returns the results of a parallel step. While some are missing, it publishes the items' events once, and
+        suspends the flow. A failed item raises StepFailed, which with ``return_exceptions`` is returned in its
+        place."""
         journal, count = self.journal, len(items.payloads)
         call = StepCall(
             items.base, options.name, items.functions, items.arguments, lambda: items.payloads, items.identity
@@ -374,7 +386,8 @@ class Execution:
             self.journal.suspend(Suspension(name, until=until), lambda: _duration(left))
 
     def wait(self, names: Sequence[str], timeout: Pause | None) -> tuple[str, Any]:
-        """Returns the name and the value of the first notification with one of these names."""
+        """Takes the first notification with one of these names, and returns its name and value. Suspends the flow if
+        there is none yet, and raises TimeoutError once ``timeout`` has passed."""
         if not names:
             raise DeclarationError(f"{self._flow} cannot wait for nothing: give the names of the notifications")
         for each in names:
@@ -452,8 +465,8 @@ class Execution:
     # Changing course
 
     def patched(self, patch: str) -> bool:
-        """Returns whether the flow takes the new code. It does no I/O: until the next checkpoint is stored, every
-        replay finds the same answer."""
+        """Returns False if an earlier run has passed this point without the patch, and True otherwise. It does no
+        I/O: the patch is stored with the next checkpoint, and until then every replay finds the same answer."""
         if patch not in self._patches:
             check_name(patch)
             name, row = self._history.next_named(f"patched {patch}")
@@ -472,8 +485,8 @@ class Execution:
     # The end
 
     def conclude(self, returned: Any, error: BaseException | None) -> None:
-        """Stores how the function has ended. Raises LeaveFunction, or the function's exception if the flow has
-        failed."""
+        """Ends the flow with the function's result, or as cancelled. Raises LeaveFunction if the function was unwound
+        or the flow is cancelled, and the function's own ``error`` if it has failed."""
         if self._leave is not None:
             raise self._leave
         if error is not None and (self._cancellation is None or not isinstance(error, EventCancelled)):
@@ -487,8 +500,8 @@ class Execution:
         self.journal.end(body, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
 
     def _prepare_requeue(self, error: BaseException) -> None:
-        """Lets the step whose failure buries the flow run again after a requeue, unless the flow has gone on
-        since."""
+        """Deletes the failure of the step whose StepFailed buries the flow, so that a requeue runs the step again. If
+        the flow has gone on since that step, it adds a note to the error instead."""
         failed = next(
             (each for each in (error, error.__cause__, error.__context__) if isinstance(each, StepFailed)), None
         )

@@ -33,7 +33,8 @@ class Flows(Extension):
             database.inbox(queue, using)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Raises PostroomError if there is no table for checkpoints, so that no flow begins."""
+        """Returns the handler unchanged. Raises PostroomError if there is no table for checkpoints, so that no flow
+        begins."""
         check_table(queue)
         return handler
 
@@ -41,7 +42,8 @@ class Flows(Extension):
         return has_flow(queue) and off_the_loop(partial(FlowStore(queue).load, message.id)) is not None
 
     def admit(self, queue: str, message: Message) -> None:
-        """Drops the event of a step that has a result already, or whose flow has gone on without it."""
+        """Raises Drop for the event of a step that has a result already, or whose flow has gone on without it. A
+        child flow that has begun is let through, unless another of its events is a dead letter."""
         if h.STEP not in message.headers or h.RUNNER in message.headers:
             return
         key = step_key_in(message)

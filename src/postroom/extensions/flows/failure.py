@@ -49,8 +49,9 @@ def failure_of(error: BaseException) -> Failure:
 def is_last(
     error: BaseException, rules: Mapping[type[Exception], RetryRule], attempt: int, max_attempts: int, own: int | None
 ) -> bool:
-    """Returns whether this exception fails a step for good. Of the signals, only ``Bury`` does. ``max_attempts`` is
-    that of the queue, and ``own`` that of the step. A rule for the exception overrides both."""
+    """Returns whether this exception fails a step for good: it is ``Bury``, or the attempts are used up. Other
+    signals, and exceptions that a rule drops, never do. The limit is that of the exception's rule, or else the step's
+    ``own``, or else the queue's ``max_attempts``."""
     rule = rule_for(error, rules)
     if isinstance(error, Signal) or rule.drop:
         return isinstance(error, Bury)

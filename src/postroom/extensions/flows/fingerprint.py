@@ -93,7 +93,8 @@ def digest_of(arguments: Any) -> str:
 
 
 def call_digest_of(arguments: tuple[Sequence[Any], Any] | list[Any]) -> str:
-    """Returns ``digest_of`` the arguments of a call together with their classes, which JSON does not show."""
+    """Returns a hash of a call's arguments and of their class names, which JSON does not show. ``arguments`` is
+    ``(args, kwargs)``, or the list of a parallel step's items, of which only the first one's class counts."""
     values = [*arguments[0], *arguments[1].values()] if isinstance(arguments, tuple) else arguments[:1]
     return digest_of([arguments, sorted(type(each).__name__ for each in values)])
 
@@ -117,7 +118,8 @@ def field_hashes(arguments: Any, digest: str) -> dict[str, str]:
 
 
 def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
-    """Returns whether the arguments agree, apart from fields that only one side has. So a deploy may add a field."""
+    """Returns whether one of two results of ``field_hashes`` is a subset of the other. So a deploy may add or remove
+    a field."""
     fewer, more = sorted((before, now), key=len)
     return fewer.items() <= more.items()
 

@@ -121,7 +121,7 @@ def _found(path: str) -> Any:
 
 
 def check(function: object, may_be_async: bool) -> None:
-    """Raises DeclarationError if the object cannot be called as a step."""
+    """Raises DeclarationError if the object is not callable, or if it is async and ``may_be_async`` is false."""
     if isinstance(function, partial):
         function = function.func
     if callable(function) and (may_be_async or not is_async(function)):
@@ -176,7 +176,7 @@ def _unchecked(function: Callable[..., Any]) -> ValueType:
 
 
 def result_type_of_worker(worker: Any) -> ValueType:
-    """Returns the type of what the worker of another queue returns."""
+    """Returns the type that decodes the results of another queue's worker, without enforcing its annotation."""
     return _unchecked(getattr(worker, "function", None) or getattr(worker, "consume", worker))
 
 

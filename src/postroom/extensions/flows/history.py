@@ -81,14 +81,15 @@ class History:
         return self._position < self._end
 
     def next_time(self) -> float:
-        """Returns the time for a new checkpoint. It is in order even if the clocks of two machines differ."""
+        """Returns the time for a new checkpoint, which sorts just after the last one that this run has passed, even
+        if the clocks of two machines differ."""
         if not self.is_replaying:
             return max(time.time(), self._end + SPACING)
         first = next(iter(self._unvisited.values())).at
         return (self._position or first - SPACING) + INSERTED_SPACING
 
     def store(self, row: Row) -> None:
-        """Adds or replaces the checkpoint of the current operation."""
+        """Adds or replaces the checkpoint of the current operation in memory, and advances the replay to it."""
         self._add(row)
         self._position = max(self._position, row.at)
 
@@ -137,7 +138,9 @@ class History:
                 return (name, None) if row is None else self._visit(row)
 
     def next_wait(self, base: str, names: Sequence[str]) -> tuple[str, Row | None]:
-        """Does what ``next_named`` does. A wait whose list of names has changed keeps its checkpoint."""
+        """Returns the name of the next wait, and its checkpoint if it has one. A wait whose ``names`` have changed
+        keeps its checkpoint if they overlap the old ones. Raises FlowChanged if it has ended with a name that is
+        gone."""
         name, row = self.next_named(base)
         if row is not None or not self.is_replaying:
             return name, row

@@ -124,7 +124,8 @@ class Journal:
     # Idempotency keys
 
     def reserve_key(self, key: str, name: str, source: str) -> None:
-        """Stores which call has this idempotency key. Another thread may call it while the step runs."""
+        """Stores that this idempotency key belongs to the step ``name`` with this ``source``, after any patches that
+        are not stored yet. Another thread may call it while the step runs."""
         body, at = msgspec.json.encode(Begun(name, self.record.instance)), self.history.next_time()
         for patch in tuple(self._unwritten):  # without them, a replay would find that the flow had passed the patch
             self._add_beside(Row(patch, 0, StepState.DONE, "", b"true", at))
@@ -153,7 +154,7 @@ class Journal:
     # Checkpoints
 
     def note_later(self, name: str) -> None:
-        """Stores an empty checkpoint before the next one."""
+        """Notes the patch ``name``, whose checkpoint is stored just before the next checkpoint."""
         self._unwritten.append(name)
 
     def checkpoint(self, name: str, state: StepState, source: str, body: bytes) -> Row:
@@ -183,7 +184,8 @@ class Journal:
         return None
 
     def advance(self, row: Row, state: StepState, body: bytes) -> Row:
-        """Changes a checkpoint's state, and returns the stored checkpoint."""
+        """Changes a checkpoint's state and body, unless its state has changed meanwhile. Returns the stored
+        checkpoint."""
         if self._results.change_step(self.id, row.step, row.state, state, body):
             return self._noted(Row(row.step, 0, state, row.source, body, row.at))
         self.refresh()
@@ -195,7 +197,8 @@ class Journal:
         return row
 
     def forget_failure(self, name: str) -> None:
-        """Lets a failed step, or the failed items of a parallel one, run again if the flow is requeued."""
+        """Deletes the failure of a step, or the failed items of a parallel one, so that they run again if the flow is
+        requeued."""
         self.refresh()
         row = self.history.rows[name, 0]
         if row.state == StepState.FAILED:
@@ -205,7 +208,8 @@ class Journal:
             self._results.forget_failed_items(self.id, name)
 
     def refresh(self) -> None:
-        """Reads the flow's state again, which a cancellation may have changed."""
+        """Reloads the flow's state, which a cancellation may have changed. Raises LeaveFunction if this delivery no
+        longer holds the flow."""
         stored = self.store.load(self.id)
         if stored is None or not holds(stored, self._lease):
             self._lose(stored)
@@ -239,7 +243,9 @@ class Journal:
         raise LeaveFunction(None)
 
     def restart(self, event: Message, taken: dict[str, int]) -> NoReturn:
-        """Begins the next turn. ``taken`` has the number of the last notification of each name that was taken."""
+        """Begins the flow's next turn with ``event``: deletes the checkpoints, publishes a wake-up and raises
+        LeaveFunction. A flow in which EventCancelled was raised ends instead. ``taken`` has the number of the last
+        notification of each name that was taken."""
         if self.has_transactions:
             self.refresh()
             exactly_once.forget(self.store.queue, self.id, self._definition.using, ONCE)

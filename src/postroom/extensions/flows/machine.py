@@ -170,7 +170,8 @@ def holds(stored: Stored, lease: str) -> bool:
 
 
 def template(event: Message) -> Message:
-    """Returns an event as wake-ups copy it. It has no past failures, and no expiry, because the flow has begun."""
+    """Returns the copy of an event from which wake-ups are made. It has no past failures and no runner, and unless it
+    is a request no expiry, because the flow has begun."""
     obsolete = (h.RUNNER, h.GENERATION, h.PUT_OFF) + (() if h.REPLY_TO in event.headers else (h.DEADLINE,))
     headers = {name: value for name, value in h.revived(event.headers).items() if name not in obsolete}
     return Message(event.id, event.body, headers, event.published)
@@ -218,7 +219,8 @@ def _delivered(stored: Stored | None, arrived: Delivered) -> Transition:
 
 
 def _claimed(stored: Stored, arrived: Delivered) -> Stored:
-    """Gives the flow to this delivery. An earlier delivery of the same event can then store nothing more."""
+    """Returns the state in which this delivery runs the flow. Its new lease keeps an earlier delivery of the same
+    event from storing anything more."""
     record = replace(
         stored.record,
         queue=arrived.queue,

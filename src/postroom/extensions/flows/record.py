@@ -129,8 +129,8 @@ def stored_in(row: Row) -> Stored:
 
 
 def begun_in(row: Row, instance: str) -> Row | None:
-    """Returns what stands in for the checkpoint of a step, if this row reserves the step's idempotency key for this
-    instance of the flow. It has the name of the step, and the key as its body."""
+    """Returns a placeholder checkpoint if this row reserves a step's idempotency key for this instance of the flow,
+    and otherwise None. The placeholder has the name of the step, and the key as its body."""
     if row.state != StepState.BEGUN or (begun := msgspec.json.decode(row.body, type=Begun)).instance != instance:
         return None
     return Row(begun.step, 0, row.state, row.source, row.step.removeprefix(BEGUN).encode(), row.at)

@@ -243,8 +243,8 @@ class AsyncRun(_Operations):
             return await self._unless_cancelled(partial(execution.result_of, step))
 
     async def _finish(self, step: Step, result: tuple[bytes, str]) -> None:
-        """Stores a step's result. If a timeout of the flow's own fires meanwhile, it has no step to fail, so the flow
-        is replayed without using up an attempt."""
+        """Checkpoints a step's result, even if a timeout of the flow's own cancels the task meanwhile. There is then
+        no step to fail, so it raises Retry, which replays the flow without using up an attempt."""
         import asyncio
 
         execution, attempt, was_cancelled = self._execution, current_attempt(), False
@@ -259,7 +259,7 @@ class AsyncRun(_Operations):
             raise Retry("the flow continues with its next step", after=0)
 
     async def _unless_cancelled(self, act: Callable[[], T]) -> T:
-        """Calls a method that blocks only if the flow is cancelled."""
+        """Returns ``act()``, which runs on a thread if the flow is cancelled, because only then may it block."""
         return await call_in_thread(act) if self._execution.is_cancelled else act()
 
     async def _call(self, step: Step, act: "partial[Any]", once: bool) -> tuple[bytes, str]:

@@ -119,7 +119,8 @@ def _signals_of(queue: QueueLike) -> str:
 
 
 def receive(queue: str, event: Message, signal: Signal) -> None:
-    """Carries out a signal for a flow of this queue. It is idempotent."""
+    """Carries out a signal for a flow of this queue: stores a notification, cancels the flow, or handles the timer or
+    the timeout of a wait. It is idempotent."""
     store, flow = FlowStore(queue), signal.flow
     stored = store.load(flow)
     if isinstance(signal, Notification):
@@ -144,7 +145,8 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
 
 
 def _store_notification(store: FlowStore, stored: Stored | None, notification: Notification, source: str) -> None:
-    """Stores a notification after the others of its name, unless it is a duplicate, and wakes the flow."""
+    """Stores a notification after the others of its name, and wakes the flow if it is ready. Nothing is stored if the
+    flow has ended, or has a notification of this name with the id ``source``."""
     if stored is not None and stored.state in ENDED:
         return
     check_name(notification.name)

@@ -79,7 +79,8 @@ class StepCall:
         return " " in self._function or "<" in self._function or OPAQUE in self.fields
 
     def source(self, seed: str = "", children: str = "") -> Source:
-        """Returns the description to store. Call it before the step runs, which may change its arguments."""
+        """Returns the description of the call for its checkpoint. ``seed`` and ``children`` are those of ``Details``.
+        Call it before the step runs, which may change its arguments."""
         findable = ":" in self.location and _is_findable(self.location)
         details = Details(self.fields, self._function, self.names, findable, seed, children)
         path = self.location if findable and "<" not in self.location else ""

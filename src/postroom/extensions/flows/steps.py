@@ -93,7 +93,8 @@ class Items(Struct):
 
 
 def listed(items: Iterable[Any]) -> list[Any]:
-    """Returns the items in an order that is the same in every process. That is already so for a set of integers."""
+    """Returns the items as a list whose order is the same in every process. So a set is sorted, unless it has only
+    integers."""
     is_unordered = isinstance(items, set | frozenset) and not all(type(item) is int for item in items)
     return in_order(iter(items)) if is_unordered else list(items)
 
@@ -153,8 +154,9 @@ def _of_calls(
 
 
 def publish(items: Items, events: list[Message], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
-    """Publishes the events of the missing items. While the broker is unavailable, it retries those that may not have
-    arrived. ``is_old``: release ad953c2 has begun the flow."""
+    """Publishes the events of the ``missing`` items, numbered from 1, after giving each its id and the header
+    ``STEP``. While the broker is unavailable, it retries those that may not have arrived. ``is_old``: release ad953c2
+    has begun the flow."""
     dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}
     left = []
     for item in missing:
@@ -198,7 +200,8 @@ class Finished(Struct, frozen=True):
 
 
 def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
-    """Calls the function of a parallel step. Returns its result, or its failure if it has no attempts left."""
+    """Calls the function of a parallel step. Returns its result, or its failure after its last attempt. After an
+    earlier attempt the exception is raised, so that the event is retried."""
     try:
         function, act = _prepare(attempt, call)
         with idempotent(lambda: attempt.messages[0].id):

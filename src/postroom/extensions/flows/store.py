@@ -46,7 +46,7 @@ class FlowStore:
         self._in_worker = broker is None
 
     def call(self, act: Callable[[], T]) -> T:
-        """Calls a function that uses the broker."""
+        """Calls a function that uses the broker. In a worker, it is retried while the broker is unavailable."""
         return retry_while_unavailable(act) if self._in_worker else act()
 
     def load(self, flow: str) -> Stored | None:
@@ -77,8 +77,11 @@ class FlowStore:
     # Resuming a flow
 
     def arm(self, flow: str, stored: Stored, first: bool = False) -> None:
-        """Makes sure that a suspended flow will resume. It is idempotent. Call it after the suspension is stored,
-        because a result that arrives earlier does not wake the flow. ``first``: the caller has just stored it."""
+        """Publishes a wake-up if a suspended flow can resume now, or else the timer of its sleep or timeout. It first
+        abandons a parallel step at which the flow is cancelled. It is idempotent.
+
+        Call it after the suspension is stored, because a result that arrives earlier does not wake the flow.
+        ``first``: the caller has just stored the suspension."""
         record, suspension = stored.record, stored.record.suspension
         if suspension.items and record.cancelled_at == suspension.operation:
             self.abandon(flow, suspension.operation)
@@ -123,7 +126,8 @@ class FlowStore:
         return wait is not None and wait.state == StepState.FAILED
 
     def _wake(self, flow: str, record: Record, delay: float = 0.0, token: str = "") -> None:
-        """Publishes a wake-up. Each try has another token, because a publish that fails may still have succeeded."""
+        """Publishes a wake-up that is due after ``delay`` seconds. Only the first try uses ``token``, if it is given.
+        Each other try has a new one, because a publish that fails may still have succeeded."""
         event, tokens = record.event, iter([token])
         if event is None:  # release ad953c2 has put the flow to sleep, and its event is delayed
             if record.cancellation:
@@ -141,7 +145,8 @@ class FlowStore:
         self.call(lambda: self.broker.make_due(self.queue, lambda message: message.id == flow))
 
     def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
-        """Publishes at once, and past the application's middleware, which has already seen the flow's event."""
+        """Publishes what ``messages`` returns, which is called for each try. It bypasses the outbox, and the
+        application's middleware, which has already seen the flow's event."""
         timeout = extend.current().configuration.publish_timeout()
         self.call(lambda: self.broker.publish(queue, messages(), min(delay, MAX_DELAY), timeout))
 

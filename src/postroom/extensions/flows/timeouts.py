@@ -18,7 +18,8 @@ async def is_under_timeout(coroutine: object) -> bool:
 
 
 def _has_timeout(coroutine: object) -> bool:
-    """Looks for the ``__aexit__`` that an ``async with`` holds until its block ends."""
+    """Returns whether a suspended coroutine, or one that it awaits, is inside an ``asyncio.timeout`` with a deadline.
+    It looks for the ``__aexit__`` that an ``async with`` holds until its block ends."""
     import asyncio
 
     leave = asyncio.Timeout.__aexit__

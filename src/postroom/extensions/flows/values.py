@@ -52,7 +52,8 @@ class SortedFrozenSet(frozenset[Any]):
 
 
 def with_sorted_sets(value: Any) -> Any:
-    """Returns a decoded value whose sets, at any depth, iterate in a fixed order. Sets of integers already do."""
+    """Returns a decoded value whose sets, at any depth, iterate in a fixed order. Lists, dicts and objects are
+    changed in place. Sets of integers already have such an order."""
     if isinstance(value, set | frozenset):
         is_ordered = all(type(item) is int for item in value)
         return value if is_ordered else (SortedSet if isinstance(value, set) else SortedFrozenSet)(value)
@@ -113,7 +114,8 @@ class ValueType:
         return body, "" if shape is None else msgspec.json.encode(shape).decode()
 
     def decode(self, body: bytes, shape: str) -> Any:
-        """Returns the value. Raises BadBody."""
+        """Returns the value for the JSON and the shape that ``encode`` has returned. Raises BadBody if they do not
+        fit the annotation."""
         try:
             if shape:
                 value = restored(msgspec.json.decode(body), msgspec.json.decode(shape))

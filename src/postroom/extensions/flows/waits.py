@@ -30,7 +30,8 @@ def kind_of(step: str) -> str:
 
 
 def sample(table: ResultsTable, queue: str, step: str, seconds: float) -> None:
-    """Notes that a flow has waited so long. Concurrent calls may overwrite each other, which does no harm."""
+    """Stores that a flow has waited ``seconds`` for ``step``. After a queue's first ``AT_ONCE`` waits, a process
+    stores only one per ``INTERVAL``. Concurrent calls may overwrite each other, which does no harm."""
     number, latest = _stored.get(queue, (0, 0.0))
     if number >= AT_ONCE and time.monotonic() - latest < INTERVAL:
         return

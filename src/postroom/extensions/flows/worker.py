@@ -18,8 +18,8 @@ _execution: ContextVar[Execution | None] = ContextVar("postroom_flow", default=N
 
 
 def run_flow(definition: Definition, function: Callable[[Run], Any]) -> Any:
-    """Runs the function. Returns its result, which is deferred if the flow continues in another event. Raises what
-    the executor is to report for this attempt."""
+    """Claims the flow for the current attempt, replays its function, and returns its result. If the flow continues in
+    another event, it returns None and marks the result as deferred. Raises what the executor is to report."""
     attempt, returned, error = current_attempt(), None, None
     try:
         execution = _begin(definition, attempt, Journal(definition, attempt))

@@ -45,8 +45,9 @@ class Cleanup:
         self._lock = new_lock()
 
     def run_if_due(self, committing: Callable[[Callable[[Execute], int]], int]) -> None:
-        """Deletes some expired ids if a cleanup is due and not yet running. ``committing`` runs each step.
-        Errors are logged, because they do not concern the events before."""
+        """Deletes some expired ids if a cleanup is due and not yet running. ``committing`` runs the deletion of one
+        batch in a transaction, and returns its count. Database errors are only logged, because they concern no
+        event."""
         if not self.recorded or (self.recorded < AFTER_EVENTS and time.monotonic() < self._due):
             return
         if not self._lock.acquire(blocking=False):

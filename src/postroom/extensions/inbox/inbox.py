@@ -99,8 +99,9 @@ class SQLInbox(ABC):
         """Calls ``act`` and commits what it does. If the caller is in a transaction, it only returns 0."""
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
-        """Calls ``do`` in a transaction that records the ids. A concurrent duplicate waits for it. If that takes too
-        long, or the transaction must run again, raises Retry, which costs no attempt."""
+        """Calls ``do`` with the indexes of the new ids, in a transaction that records them, and returns its result. A
+        concurrent duplicate waits for that transaction. If the wait takes too long, or the transaction must run
+        again, this raises Retry, which costs no attempt."""
         begun = False
 
         def begin(fresh: list[int]) -> Any:

@@ -17,8 +17,9 @@ _SOURCE: Final = "discarded"
 
 
 def note_discarded(queue: str, event_id: str, reason: str, seconds: float, replaces_until: float) -> None:
-    """Stores the reason. It replaces an outcome from before the time ``replaces_until``, which is that of an
-    earlier event with the same id. A failure is only logged, because the event is gone in any case."""
+    """Stores why an event was discarded, and keeps that for ``seconds``. It replaces only an outcome from before the
+    time ``replaces_until``, which is that of an earlier event with the same id. A failure is only logged, because the
+    event is gone in any case."""
     try:
         if (stored := results_beside(broker(), queue)) is not None:
             stored.set_discarded(event_id, _SOURCE, msgspec.json.encode(reason), replaces_until, seconds)
@@ -27,8 +28,8 @@ def note_discarded(queue: str, event_id: str, reason: str, seconds: float, repla
 
 
 def note_skipped(queue: str, event_id: str, seconds: float) -> None:
-    """Corrects the row of a dead letter that ``once=True`` has skipped after a requeue. An event is buried although
-    its transaction has committed if its executor dies right then. The burial has replaced its result."""
+    """Marks the row of a dead letter as discarded when ``once=True`` skips its event after a requeue, and keeps it
+    for ``seconds``. Such an event was buried because its executor died right after the commit."""
     stored = results_beside(broker(), queue)
     row = None if stored is None else stored.one(event_id)
     if row is not None and row.state == ResultState.BURIED and not is_noted(row):

@@ -78,7 +78,8 @@ class KeptResults(Extension):
     """The extension for workers declared with ``keep_results``."""
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Stores what the worker returns. Raises PostroomError if there is no table for it."""
+        """Returns a handler that also stores the worker's result if the event's job or queue has ``keep_results``.
+        Raises PostroomError if there is no table for it."""
         check_table(queue)
         assignment = assignments()[queue]
 
@@ -140,8 +141,8 @@ def check_table(queue: str) -> None:
 
 
 def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
-    """Stores a result. If it is too large, the event is done all the same, and the reason is stored instead. Raises
-    Bury if it is not JSON: that is a mistake in the worker, which a retry would repeat."""
+    """Stores a result for ``seconds``. If it is too large, the event is done all the same, and the reason is stored
+    instead. Raises Bury if it is not JSON: that is a mistake in the worker, which a retry would repeat."""
     why = ""
     try:
         body = encoded(returned, max(MAX_REPLY_BYTES, find_queue(queue).max_bytes))

@@ -178,8 +178,8 @@ class Results:
         return bool(await table.call_async(_ADD_IF_VERSION, _plain(values), True))
 
     def add_item(self, event: str, row: Row, seed: str) -> bool:
-        """Inserts an item's result, if its step has this seed and is not given up. Without a seed, the flow must only
-        not have ended. Returns whether it did."""
+        """Inserts an item's result unless it has one, and returns whether it did. The step must have this ``seed``
+        and not be given up. Without a seed, the flow must exist and not have ended."""
         if seed:
             return self._add_if(_ADD_IF_OPEN, event, row, row.step, f"%{seed}%")
         return self._add_if(_ADD_IF_ALIVE, event, row)
@@ -306,8 +306,8 @@ class Results:
         self._change(_DELETE + "item >= 0", self._queue, event)
 
     def forget_dead(self, events: Sequence[str]) -> None:
-        """Deletes all rows of those of these events that are dead. Another event may have resumed a flow, or have
-        stored a result, since its dead letter was made."""
+        """Deletes all rows of each given event that is still dead or buried. Another event may have resumed a flow,
+        or have stored a result, since its dead letter was made."""
         for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
             some = events[first : first + MAX_IDS_PER_STATEMENT]
             self._change(_FORGET_DEAD.format(", ".join(["%s"] * len(some))), self._queue, self._queue, *some)

@@ -21,7 +21,8 @@ STORE_TIMEOUT: Final = 30.0
 
 
 def retry_while_unavailable(act: Callable[[], T]) -> T:
-    """Calls ``act`` with backoff until it raises no BrokerError. Raises Retry if the broker stays unavailable."""
+    """Returns ``act()``, retrying with backoff after a BrokerError and restarting the attempt's time limit. Raises
+    Retry after ``RETRY_TIMEOUT`` or a permanent error. Refused is raised at once."""
     until = time.monotonic() + RETRY_TIMEOUT
     failures = 0
     while True:
@@ -46,7 +47,8 @@ def retrying_results(queue: str) -> Results:
 
 
 def off_the_loop(act: Callable[[], T]) -> T:
-    """Calls ``act`` on another thread if an event loop runs on this one, which the database must not block."""
+    """Returns ``act()``. If an event loop runs on this thread, it calls ``act`` on another one, and waits up to
+    ``STORE_TIMEOUT`` for it."""
     import asyncio
 
     return act() if asyncio._get_running_loop() is None else apart(act, "postroom-results", STORE_TIMEOUT)
