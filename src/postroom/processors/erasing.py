@@ -1,19 +1,17 @@
-"""The processors' part in ``postroom erase``."""
+"""The processors' part in ``postroom erase``.
+
+A process loads this extension at its first publish, perhaps without a Django project, so the ORM is imported late."""
 
 from collections import Counter
 from importlib import import_module
 from typing import Any
 
 from django.apps import apps
-from django.contrib.auth import get_user_model
-from django.db import DatabaseError
 from django.utils.module_loading import module_has_submodule
 
 from postroom.django.toolkit import Value
 from postroom.errors import PostroomError
 from postroom.extend import Erasure, Extension
-
-from .users import find_users, id_of
 
 _USER_FIELDS = (("user",), ("user_id",), ("user", "id"))
 
@@ -34,6 +32,8 @@ def _erase(value: Value, delete: bool) -> Counter[str]:
     counts: Counter[str] = Counter()
     if not apps.ready:  # a processor such as markdown is used without a Django project
         return counts
+    from django.db import DatabaseError
+
     try:
         users = _users(value)
         for app in apps.get_app_configs():
@@ -56,6 +56,10 @@ def _users(value: Value) -> list[Any]:
     """Returns the users that the value names. The id stands for a user whose row is already deleted."""
     if not apps.is_installed("django.contrib.auth"):
         return []
+    from django.contrib.auth import get_user_model
+
+    from .users import find_users
+
     if value.path in _USER_FIELDS and "@" not in value.plain:
         return [find_users([value.plain]).get(value.plain, value.plain)]
     model = get_user_model()
@@ -66,6 +70,8 @@ def _users(value: Value) -> list[Any]:
 
 
 def _rows_of(model: Any, user: Any) -> int:
+    from .users import id_of
+
     if "user" not in _fields(model):
         return 0
     rows = model._default_manager.filter(user=id_of(user))

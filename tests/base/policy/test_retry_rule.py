@@ -8,6 +8,8 @@ from postroom import Queue, Retry, RetryRule, assign_queue, current_event, queue
 from postroom.errors import DeclarationError
 from postroom.testing.room import Room
 
+pytestmark = pytest.mark.usefixtures("own_registry")
+
 
 class Busy(ConnectionError): ...
 

@@ -16,6 +16,8 @@ from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
 from postroom.operate.health.doctor import diagnose_application
 
+pytestmark = pytest.mark.usefixtures("own_registry")
+
 BERLIN = ZoneInfo("Europe/Berlin")
 
 

@@ -3,6 +3,8 @@
 import json
 import signal
 import sqlite3
+import subprocess
+import sys
 import time
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +14,7 @@ import pytest
 from msgspec import structs
 
 from postroom import Bury, Queue, Run, assign_queue, flow, list_flows, queue_json_publish
+from postroom.base.policy.report import HistoryProgress
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
@@ -128,6 +131,26 @@ def test_it_says_that_a_consumer_does_not_answer(simulated):
     (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
     assert "A consumer does not answer" in left
     consumer.send_signal(signal.SIGCONT)
+
+
+def test_a_consumer_that_is_behind_and_falls_silent_is_reported(simulated, monkeypatch):
+    consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    simulated.until(lambda: simulated.broker.figures("orders").consumers == 1)
+    (report,) = simulated.broker.reports({"orders": 1}, 1)
+    answers = [[structs.replace(report, history=HistoryProgress(400, 0))]]
+    monkeypatch.setattr(simulated.broker, "reports", lambda *_: answers.pop() if answers else [])
+    (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
+    assert "could not write" in left
+    assert simulated.stop(consumer) == 0
+
+
+def test_the_hook_of_the_apps_does_not_make_a_publish_import_the_orm(tmp_path):
+    code = (
+        "import sys, postroom.processors; from postroom import Queue, queue_json_publish\n"
+        "queue_json_publish(Queue('mails', int), 1)\n"
+        "assert 'postroom.processors.erasing' in sys.modules and 'django.db' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, cwd=tmp_path, env={"POSTROOM_BROKER": "memory://"})
 
 
 def test_an_extension_erases_its_own_store_and_one_that_fails_stops_no_other(own_registry, tmp_path):

@@ -204,18 +204,23 @@ class _CoreStores:
         """Asks the consumers until each has written the attempts that it had recorded at its first answer."""
         deadline = time.monotonic() + RECORDER_TIMEOUT
         reports = self._broker.reports(consumers, ANSWER_TIMEOUT)
-        if not complete(reports, {queue: number for queue, number in consumers.items() if number}):
-            self._erasure.left.append(f"A consumer does not answer, and may yet write to the history: {AGAIN}.")
-        if any(report.history is None for report in reports):  # release 92c4fb24 does not report its progress
+        all_answer = complete(reports, {queue: number for queue, number in consumers.items() if number})
+        if not all_answer:
+            self._erasure.left.append(
+                f"A consumer does not answer, or runs with --in-process, and may yet write to the history: {AGAIN}."
+            )
+        # Release 92c4fb24 does not report its progress. Such a consumer, or a silent one, gets time for a write.
+        if not all_answer or any(report.history is None for report in reports):
             time.sleep(2 * WRITE_INTERVAL)
-        recorded = {report.consumer: report.history.recorded for report in reports if report.history}
-        while behind := [
-            report.consumer
-            for report in reports
-            if report.history and report.history.written < recorded.get(report.consumer, 0)
-        ]:
+        pending = {report.consumer: report.history.recorded for report in reports if report.history}
+        while True:
+            for report in reports:
+                if report.history and report.history.written >= pending.get(report.consumer, 0):
+                    pending.pop(report.consumer, None)
+            if not pending:
+                return
             if time.monotonic() >= deadline:
-                self._erasure.left.append(f"The history lacks attempts that {behind[0]} could not write: {AGAIN}.")
+                self._erasure.left.append(f"The history lacks attempts that {min(pending)} could not write: {AGAIN}.")
                 return
             time.sleep(POLL_INTERVAL)
             reports = self._broker.reports(consumers, ANSWER_TIMEOUT)
