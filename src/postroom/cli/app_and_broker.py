@@ -16,8 +16,9 @@ from .errors import UsageError
 
 
 def settings_for(args: Any) -> Settings:
-    """Applies the arguments and returns the settings, without importing the application. Raises PostroomError if the
-    application belongs to a Django project and no broker is named."""
+    """Applies ``--app`` and ``--broker``, puts the working directory on ``sys.path``, and returns the settings,
+    without importing the application. Raises PostroomError if it belongs to a Django project and no broker is
+    named."""
     here = str(Path.cwd())
     # The `postroom` script lacks the working directory on its path. Add it, unless Python's option -P forbids that.
     if here not in sys.path and "" not in sys.path and not sys.flags.safe_path:
@@ -41,7 +42,8 @@ def application_for(args: Any) -> str:
 
 
 def broker_for(args: Any) -> Broker:
-    """Returns the broker, after importing the application if one is named. Raises PostroomError."""
+    """Returns the broker, after configuring the command's log and importing the application if one is named. Warns on
+    stderr if the broker may be the wrong one. Raises PostroomError."""
     _configure_log()
     current = settings_for(args)
     if current.app is not None:
@@ -81,7 +83,8 @@ def _configure_log() -> None:
 
 
 def _refuse_django_project(verb: str, app: str | None) -> None:
-    """Raises PostroomError in a Django project, where the default broker would be an unused file."""
+    """Raises PostroomError if the working directory or the application's folder has a Django project, where the
+    default broker would be an unused file. An application that calls ``postroom.configure`` is accepted."""
     places = _source_paths(app) if app else []
     for folder in (Path.cwd(), *(place.parent for place in places)):
         manage = folder / "manage.py"
@@ -111,8 +114,9 @@ def _configures(place: Path) -> bool:
 
 
 def _check_file(file: Path, current: Settings) -> None:
-    """Prints the path of a default SQLite file, because the application may use another. Raises PostroomError if the
-    file is missing and no application is named, so that a typo does not create an empty database."""
+    """Raises PostroomError if the SQLite file is missing and no application is named, so that a typo does not create
+    an empty database. Prints the path of a default file that is new, or on a terminal if no application is named,
+    because the application may use another."""
     by_default = current.sources["broker"] == "default"
     if not file.exists() and current.app is None:
         if by_default:

@@ -24,7 +24,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Returns exit status 1 if any event has started or does not exist."""
+    """Cancels the events, and records that in the audit log. Returns exit status 1 if any has started or does not
+    exist."""
     broker = broker_with_queue(args)
 
     def act(id: str) -> bool | None:
@@ -37,8 +38,9 @@ def run(args: Any) -> int:
 
 
 def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], done: str, failed: str) -> int:
-    """Calls ``act`` for each id or id prefix in ``args.ids``, and prints ``done`` or ``failed``. ``act`` returns
-    whether it succeeded, or None if that is unknown. Returns exit status 1 if any call failed."""
+    """Calls ``act`` with each id in ``args.ids`` and, unless that succeeds, with the only delayed event whose id
+    begins like it. Prints the id with ``done`` or ``failed``. ``act`` returns whether it succeeded, or None if that
+    is unknown. Returns exit status 1 if any id failed or is ambiguous."""
     status = 0
     for given in args.ids:
         result = act(given)

@@ -84,7 +84,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Prints the result and returns the plugin's exit status."""
+    """Runs the check, prints its result, and returns the plugin's exit status. ``--cron`` also writes the result into
+    a file, and ``--cron-read`` prints such a file instead of checking."""
     if args.cron_read is not None:
         if args.cron is not None:
             raise UsageError("give --cron to write a file, or --cron-read to read one")
@@ -198,7 +199,8 @@ def _lines(what: str, outcome: CheckResult) -> list[str]:
 
 
 def _sentence(status: Problem) -> str:
-    """Describes a status without the values from payloads, because a monitoring system passes the text on."""
+    """Returns a status in one line, with its subject, state and remedy. Values from payloads are left out, because a
+    monitoring system passes the text on."""
     text = f"{status.subject}: {status.sentence()} [{status.state.value}]"
     if status.remedy:
         text += f"; next: {typed(status.remedy)}"
@@ -206,7 +208,8 @@ def _sentence(status: Problem) -> str:
 
 
 def _one_line(text: str) -> str:
-    """Also replaces bars, which would begin performance data."""
+    """Returns the text in one line, with control characters escaped and ``/`` for ``|``, which would begin Nagios's
+    performance data."""
     return safe(" ".join(text.split())).replace("|", "/")
 
 

@@ -28,7 +28,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Returns exit status 1 if the user does not confirm, or if a place may still have the value."""
+    """Shows where the value is, erases it after confirmation, and records that in the audit log. ``--dry-run`` only
+    shows it. Returns exit status 1 if the user does not confirm, or if a place may still have the value."""
     broker, value = broker_for(args), Value(args.value)
     report = Erasure(broker, value, delete=False)
     if args.dry_run or not args.yes:

@@ -84,7 +84,9 @@ def add_broker_argument(parser: Any) -> None:
 
 
 def run_verb(verb: ModuleType, args: Any) -> int:
-    """Runs a subcommand and returns its exit status. Prints Postroom's own errors as one line on stderr."""
+    """Runs a subcommand and returns its exit status. Prints Postroom's own errors, usage errors and unwritable output
+    as one line on stderr; Ctrl-C and a broken pipe give 128 plus the signal. First it replaces closed standard
+    streams, and makes the output escape what it cannot encode."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed, as by >&-: a file that is opened later would get what is printed
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123

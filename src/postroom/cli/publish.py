@@ -41,7 +41,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the event's id, or the number of events. Stops at a bad line, after publishing the earlier ones."""
+    """Publishes ``args.json`` and prints the event's id, or publishes each line of stdin and prints their number, and
+    records that in the audit log. Raises PostroomError at a bad line, after publishing the earlier ones."""
     broker = broker_for(args)
     if registry.queues():
         declared = registry.find_queue(args.name)
@@ -75,7 +76,8 @@ def run(args: Any) -> None:
 
 
 def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
-    """Yields numbered lines in batches, as soon as they arrive, so that a slow writer's events are not held back."""
+    """Yields the non-blank lines that ``read`` returns, with their numbers, in batches as soon as they arrive, so
+    that a slow writer's events are not held back. Converts UTF-16, and raises PostroomError for an overlong line."""
     number = 0
     rest = b""
     data = read()
@@ -99,7 +101,9 @@ def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
 
 
 def _publish(queue: Queue[Any], window: Lines, args: Any, before: int) -> int:
-    """Publishes the lines up to the first bad one. If there is one, raises PostroomError with its number."""
+    """Publishes the lines up to the first bad one, and returns how many. Raises PostroomError with the line's number
+    if there is a bad one, or if publishing fails. ``before`` counts the events published earlier, for that
+    message."""
     payloads = []
     bad = ""
     for number, line in window:

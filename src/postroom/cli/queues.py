@@ -39,7 +39,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Prints the table, and returns exit status 1 if the broker did not answer for some queue."""
+    """Prints the state of the queues, and returns exit status 1 if the broker did not answer for some queue. With
+    ``--watch``, repeats that until Ctrl-C."""
     broker = broker_for(args)
     while args.watch:
         try:
@@ -117,8 +118,8 @@ def _row(state: ListedQueue) -> list[str]:
 
 
 def _remark(state: ListedQueue) -> str:
-    """Returns the last column: problems from the check ``worker`` that no other column shows, waiting flows, and
-    what the delayed events of a flow's signals are."""
+    """Returns the last column: a problem from the check ``worker`` that no other column shows or else the postponed
+    events, the waiting flows, and for a flow's queue of signals a note that its delayed events are timers."""
     status = worker_status(state)
     remark = REMARKS.get(status.state, "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
     if status.state is CheckState.LONG_RUNNING and state.running:

@@ -67,7 +67,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Returns exit status 1 if the user does not confirm an action."""
+    """Prints the matching events, or previews and applies ``--retry``, ``--cancel`` or ``--drop``. Returns exit
+    status 1 if the user does not confirm the action."""
     if args.action and not (args.text.strip() or args.queue or args.name):
         raise UsageError(f"which events? --{args.action} needs a TEXT, --queue Q or --name NAME")
     broker = broker_for(args)
@@ -102,7 +103,8 @@ def _row(hit: SearchHit) -> list[str]:
 
 
 def _show(result: SearchResult, args: Any, nothing: str) -> None:
-    """Prints the hits, and then what is missing. With ``--json``, that goes to stderr."""
+    """Prints the hits, or the text ``nothing`` if there are none, and then notes on what was not shown or searched.
+    With ``--json``, the hits are JSON lines and the notes go to stderr."""
     notes = [
         f"{state}: {args.n:,} of {'at least ' * (state in result.more)}{number:,} are shown; -n N shows more"
         for state, number in result.counts.items()

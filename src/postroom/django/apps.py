@@ -39,8 +39,8 @@ T = TypeVar("T")
 
 
 def import_workers() -> None:
-    """Imports the workers and jobs of every installed app, and lets their exceptions through. Only consumers need
-    that, and processes that publish to a queue which only a worker declares."""
+    """Imports the workers and jobs of every installed app, and loads the integrations. Their exceptions pass through.
+    Only consumers need this, and processes that publish to a queue which only a worker declares."""
     _import("workers")
     for name in job_modules(app.name for app in apps.get_app_configs()):
         import_module(name)
@@ -120,7 +120,8 @@ class PostroomConfig(AppConfig):
             current().registry.collect_errors()  # before the models, because they may import queues
 
     def ready(self) -> None:
-        """Applies the settings and imports the queues. Raises SettingsError, and whatever a ``queues.py`` raises."""
+        """Registers the system checks and the database broker's signal receivers, applies the settings, and imports
+        each app's queues. Raises SettingsError, and whatever a ``queues.py`` raises."""
         from . import checks  # noqa: F401 - registers the system checks
 
         take_settings(DjangoDatabase())

@@ -42,8 +42,8 @@ if django.VERSION >= (6,) and django_settings.is_overridden("TASKS"):
 
 @checks.register
 def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Reports wrong declarations of queues and workers, workers that cannot be imported, and those that no consumer
-    imports."""
+    """Reports wrong declarations, workers that cannot be imported or that no consumer imports, payload types that
+    cannot be decoded, ``once=True`` without a usable inbox, and doubtful schedules."""
     packages = [app.name for app in app_configs or apps.get_app_configs()]
     jobs, before = job_modules(packages), set(sys.modules)
     imports = {f"{package}.workers": partial(import_submodule, package, "workers") for package in packages}
@@ -170,7 +170,8 @@ def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: 
 
 @checks.register
 def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Reports processors that the settings use but INSTALLED_APPS lacks: their events would have no worker."""
+    """Reports processor apps that the email backends or MIDDLEWARE use but INSTALLED_APPS lacks: their events would
+    have no worker."""
     backends = (
         [mailer.get("BACKEND", "") for mailer in django_settings.MAILERS.values()]
         if hasattr(django_settings, "MAILERS")
@@ -236,8 +237,8 @@ def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[
 
 @contextmanager
 def _left_closed(connection: Any) -> Iterator[None]:
-    """Closes Django's connection pool again if this opens it. ``test --parallel`` forks after the checks, and its
-    processes would share the pool's sockets."""
+    """Closes the connection and its PostgreSQL pool after the block, if the pool was closed before.
+    ``test --parallel`` forks after the checks, and its processes would share the pool's sockets."""
     pool = getattr(connection, "pool", None)
     opens_pool = connection.vendor == "postgresql" and pool is not None and pool.closed
     try:

@@ -10,7 +10,8 @@ DEFAULT_SIZE: Final = 4  # psycopg's ``min_size``, which is the maximum too unle
 
 
 def connection_pools() -> list[ConnectionPool]:
-    """Returns the pools of the PostgreSQL databases. Async events use them too, each from a thread of its own."""
+    """Returns the size of each PostgreSQL database's pool, with the warning to give if it is too small. The pools
+    limit async events too, each of which connects from a thread of its own."""
     pools = []
     for alias, database in connections.settings.items():
         options = database["OPTIONS"].get("pool")

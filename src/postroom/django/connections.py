@@ -84,7 +84,8 @@ def _after_cancellation(execute: Callable[..., Any], sql: object, params: object
 
 @contextmanager
 def around_step() -> Iterator[None]:
-    """Surrounds a step of a flow. If its statement is still being cancelled, the next step gets a new connection."""
+    """Passes the thread's connections to the current scope after a flow's step, if one of the step's statements is
+    still being cancelled. That closes them, so the next step gets new ones."""
     try:
         yield
     finally:
@@ -109,8 +110,9 @@ def close_all() -> None:
 
 
 def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
-    """Keeps the database connections of the worker apart from those of other events, on its own thread and on that of
-    ``sync_to_async``. Middleware for ``around_consume``."""
+    """Closes stale database connections before an event and cleans them up afterwards, and gives the event's
+    ``sync_to_async`` calls a thread of their own, so that events share no connection state. Also applies
+    FORCE_SCRIPT_NAME. Middleware for ``around_consume``."""
     if settings.FORCE_SCRIPT_NAME:
         set_script_prefix(settings.FORCE_SCRIPT_NAME)  # `django.setup()` sets it only for its own thread
     thread = _EventThread()
@@ -140,8 +142,9 @@ _unfinished = _Unfinished()
 
 
 def _on_this_thread() -> Iterator[None]:
-    """Returns a generator that surrounds an event on this thread. First it ends the uses whose generator a time limit
-    has interrupted. One whose generator still waits belongs to an event that is running this one, as in a test."""
+    """Begins a ``_Use`` of this thread's connections, and returns a generator that yields once and then ends it.
+    First it ends the uses whose generator a time limit has interrupted. One whose generator still waits belongs to an
+    event that is running this one, as in a test."""
     uses = _unfinished.uses
     for earlier in reversed([*uses]) if uses else ():
         if getattr(uses[earlier](), "gi_frame", None) is None:
@@ -165,8 +168,9 @@ def _ending(use: "_Use") -> Iterator[None]:
 
 
 def _in_this_task() -> Iterator[None]:
-    """Removes the wrappers that the task has inherited from a lifespan or its worker's start, which other events
-    share. Async code cannot query through a wrapper, but it can select a tenant there."""
+    """Removes the unconnected database wrappers that the task has inherited from a lifespan or its worker's start,
+    and yields once. Other events share them, and although async code cannot query through one, it can select a
+    tenant."""
     for each in connections.all(initialized_only=True):
         if each.connection is None:
             del connections[each.alias]
@@ -222,7 +226,8 @@ class _EventThread:
             self._release(succeeded)
 
     def _release(self, succeeded: bool) -> None:
-        """Lets the thread clean up after its last call. Nobody waits for that."""
+        """Gives up the event's thread: queues the cleanup of its connections after its last call, without waiting,
+        and returns the thread to ``_idle`` once its calls are done."""
         assert self._taken is not None
         (thread, use), calls = self._taken, self._calls
         self._taken, self._calls = None, []
@@ -298,7 +303,8 @@ class _Use:
                 self.add(each)
 
     def add(self, database: Any) -> None:
-        """Watches a wrapper that has a connection."""
+        """Adds a connected wrapper to those whose statements can be cancelled, unless its transaction began before
+        the event. On a persistent or pooled PostgreSQL connection, also runs ``check_client`` once."""
         if database.alias in self._held:
             return
         self._databases[database.alias] = database
@@ -322,7 +328,8 @@ class _Use:
         }
 
     def change_scope(self) -> None:
-        """Passes the connections on to the current scope."""
+        """Restarts the ``StatementWatch``, if there is one, in the current ``StatementScope``. Closes the connections
+        if the previous watch has cancelled a statement."""
         if self.watch is not None:
             self._end_watch()
             self.watch = StatementWatch(self._connections)
@@ -369,7 +376,8 @@ def _wrappers() -> Sequence[Any]:
 
 
 def _has_unread_input(database: Any) -> bool:
-    """Returns whether PostgreSQL has sent something to an idle connection, as it does when it ends the session."""
+    """Returns whether an idle PostgreSQL connection is closed or has unread input, as when the server ends the
+    session. False for other databases."""
     if database.vendor != "postgresql":
         return False
     if database.connection.closed:
@@ -380,7 +388,9 @@ def _has_unread_input(database: Any) -> bool:
 
 
 def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
-    """Removes what an event has left on a connection. ``state`` is None if the event has created the wrapper."""
+    """Removes what an event has left on a database wrapper: keeps its connection for reuse or closes it if it is not
+    clean, and restores ``state``. The wrapper is closed and replaced if it is still in ``atomic()``, or if the event
+    has created it, in which case ``state`` is None."""
     alias = database.alias
 
     def close() -> None:
@@ -403,8 +413,9 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
 
 
 def _is_ready(database: Any, succeeded: bool) -> bool:
-    """Returns whether a connection that Django keeps open works and is outside a transaction. Django does not know
-    what was done through the driver, or with a BEGIN of the worker's own."""
+    """Returns whether a connection that Django keeps open is outside a transaction and, unless the event
+    ``succeeded``, still works. With AUTOCOMMIT off, it rolls back instead of testing that. It asks the driver,
+    because Django does not know of a BEGIN of the worker's own."""
     driver = database.connection
     try:
         if not database.autocommit:  # the setting AUTOCOMMIT is off, and the worker has not committed

@@ -47,7 +47,9 @@ def remember_names() -> None:
 
 
 def url_of(using: str) -> tuple[str, bool]:
-    """Returns the broker's URL, and whether the database has been renamed, as in tests. Raises SettingsError."""
+    """Returns the broker URL of the database with the alias ``using``, or of the default one, and whether it has been
+    renamed, as in tests. Notes its location for ``follow``. Raises SettingsError if it is unknown or not
+    PostgreSQL."""
     alias = using or DEFAULT_DB_ALIAS
     if alias not in connections:
         raise SettingsError(
@@ -93,7 +95,8 @@ def _url(connection: Any, instead: Mapping[str, Any]) -> str:
 
 
 def when_connected(connection: Any, **kwargs: Any) -> None:
-    """Receives ``connection_created``, the first sign that a test runner has given an alias another database."""
+    """Calls ``follow`` on ``connection_created``, the first sign that a test runner has given an alias another
+    database. For the connection that creates, copies or drops a database, disconnects the brokers instead."""
     if connection.alias == NO_DB_ALIAS:
         _close_elsewhere()
         if _used:
@@ -103,7 +106,8 @@ def when_connected(connection: Any, **kwargs: Any) -> None:
 
 
 def follow() -> None:
-    """Moves the broker if its alias has been given another database, by a test runner or for a tenant."""
+    """Makes the runtime read its settings again if the broker's alias now has another name, host or port, so that the
+    broker follows a test runner or a tenant to the new database."""
     for its_alias, where in list(_used.items()):
         if _where(its_alias) != where:
             _used.clear()
@@ -156,8 +160,8 @@ def alias() -> str | None:
 
 
 def make_tables(using: str, **kwargs: Any) -> None:
-    """Creates the broker's tables after ``migrate``, if it is this database. Django also calls this when it flushes
-    the database after a test that commits, so a test database's queues are emptied here."""
+    """Creates the broker's tables after ``migrate``, if ``using`` is the broker's database. In a test database it
+    also empties the queues, because Django sends ``post_migrate`` too when it flushes after a test that commits."""
     if using != alias():
         return
     broker = new_broker(settings().broker)

@@ -37,7 +37,9 @@ def address(queue: str, event_id: str, user: str) -> str:
 
 
 def answer(request: HttpRequest, user: str) -> HttpResponse:
-    """Returns the event's state and HTML as JSON. ``?seen`` is the state that the page has shown last."""
+    """Returns the state and HTML of the event that the signed ``?event`` names, as JSON. Responds with 403 if the
+    signature is invalid or is another user's, and with 503 on a PostroomError. An unknown event counts as ready while
+    it may still be published, unless ``?seen``, the state that the page has shown last, is a later one."""
     signed, seen = request.GET.get("event", ""), request.GET.get("seen", "")
     try:
         queue, event_id, its_user = signing.loads(signed, salt=_SALT, max_age=VALID)

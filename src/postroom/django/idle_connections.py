@@ -40,7 +40,8 @@ class Reusable(Protocol):
         """Ends the use of ``connection`` and resets its session. Returns False if it must be closed instead."""
 
     def reopen(self, ping: bool) -> bool:
-        """Makes ``connection`` like a new one. Returns False if it is broken, or the reset has failed."""
+        """Prepares ``connection`` for its next use, as if it were new; with ``ping``, after a round trip to the
+        server. Returns False if it is broken, or the reset has failed."""
 
     def fileno(self) -> int: ...
 
@@ -48,7 +49,8 @@ class Reusable(Protocol):
 
 
 def prepare(database: Any) -> None:
-    """Makes this Django connection use idle connections from now on, unless it has a pool or is not PostgreSQL."""
+    """Makes this Django connection reuse idle connections from now on. Does nothing unless it closes as Django's own
+    PostgreSQL backend does, has no pool, and has a CONN_MAX_AGE of 0."""
     if database.vendor != "postgresql" or "Database" in vars(database):
         return
     # A backend that closes in its own way may have a pool.
@@ -61,7 +63,9 @@ def prepare(database: Any) -> None:
 
 
 def release(database: Any, succeeded: bool) -> None:
-    """Closes this Django connection and keeps the driver's, if that can be used again. Otherwise it stays open."""
+    """Closes this Django connection, resets the driver's connection, and keeps that for a later event, or closes it
+    if the reset fails. Leaves the connection open if it cannot be reused: after a failed event or a database error,
+    in ``atomic()``, after a fork, or past ``MAX_AGE``."""
     driver = getattr(database, "Database", None)  # a project without DATABASES has a dummy backend
     if not isinstance(driver, _Driver) or (kept := driver.in_use) is None:
         return
@@ -147,14 +151,16 @@ class _Driver:
         return kept.reusable.connection
 
     def watch(self, execute: Callable[..., Any], sql: object, *arguments: Any) -> Any:
-        """Notices a statement whose effect would outlast the reset. It is one of Django's ``execute_wrappers``."""
+        """Executes a statement, and excludes the connection from reuse if the statement's effect would outlast the
+        reset. This is one of Django's ``execute_wrappers``."""
         if self.in_use is not None and _LASTING.search(str(sql).lower()):
             self.in_use = None
         return execute(sql, *arguments)
 
 
 def _take(alias: str, parameters: dict[str, Any]) -> _Kept | None:
-    """Returns an idle connection that works. If none has these parameters, it makes room for a new one."""
+    """Claims and reopens the newest idle connection with these parameters. Returns None if it is broken, or if there
+    is none; in the latter case it closes an outdated or surplus one to make room."""
     idle = _idle.copy()
     kept = next((each for each in reversed(idle) if each.parameters == parameters and _claim(each)), None)
     if kept is None:
@@ -173,8 +179,8 @@ def _take(alias: str, parameters: dict[str, Any]) -> _Kept | None:
 
 
 def _reusable(module: Any, connection: Any) -> Reusable | None:
-    """Returns None for a connection of an unknown class, and for one to a pooler such as PgBouncer. There a reset
-    might reach the session of another client."""
+    """Wraps a new connection of the driver ``module`` as a ``Reusable``. Returns None for an unknown driver or class,
+    and for a connection to a pooler such as PgBouncer, where a reset might reach the session of another client."""
     if module.__name__ == "psycopg":
         from .reusable_psycopg import reusable
     elif module.__name__ == "psycopg2":
@@ -190,8 +196,8 @@ def _reusable(module: Any, connection: Any) -> Reusable | None:
 
 
 def _is_direct(connection: Any) -> bool:
-    """A pooler tells its clients a process id of its own invention. A direct connection runs ``CHECK_CLIENT`` in
-    the same round trip."""
+    """Returns whether the connection leads straight to PostgreSQL. A pooler shows itself by reporting a process id
+    that is not the server's. A direct connection runs ``CHECK_CLIENT`` in the same round trip."""
     before, connection.autocommit = connection.autocommit, True
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT ({CHECK_CLIENT}) WHERE pg_catalog.pg_backend_pid() = {connection.info.backend_pid:d}")
@@ -234,7 +240,8 @@ def _when_connected(connection: Any, **kwargs: Any) -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Closes the parent's sockets without telling the server. The drivers never end another process's session."""
+    """Closes the sockets of the idle connections that a fork has inherited, without telling the server, and replaces
+    the lock. The drivers never end another process's session."""
     global _closing
     _closing = new_lock()
     while _idle:

@@ -23,7 +23,8 @@ class Inbox(SQLInbox):
     """The inbox of one queue in one of the project's databases."""
 
     def __init__(self, queue: str, using: str | None) -> None:
-        """Raises DeclarationError if the database is unknown or not supported."""
+        """Uses the database with the alias ``using``, or the default one. Raises DeclarationError if it is unknown,
+        is not supported, or has AUTOCOMMIT off."""
         self._alias = using or DEFAULT_DB_ALIAS
         known = list(connections)
         if self._alias not in known:

@@ -40,7 +40,8 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
     """The middleware for live events. It must come after AuthenticationMiddleware."""
 
     async def __acall__(self, request: HttpRequest) -> HttpResponse:
-        """Calls ``process_response`` without the usual switch to a thread, because it never blocks."""
+        """Handles an async request as ``MiddlewareMixin`` does, but calls ``process_response`` without a switch to a
+        thread, because it never blocks."""
         response = await sync_to_async(self.process_request)(request) or await self.get_response(request)  # type: ignore[misc]
         return self.process_response(request, response)
 
@@ -84,8 +85,9 @@ def live_url() -> str:
 
 
 def new_token(request: HttpRequest) -> str:
-    """Makes the token that the middleware sends with the response. Returns a hash of what the user may do, so that a
-    page notices a change; empty if there is nothing that the user may listen to. Raises PostroomError."""
+    """Stores a new token on the request, for the middleware's cookie, and returns a hash of the user's rights, so
+    that a page notices a change. If the user has no audience, has the cookie deleted and returns an empty string.
+    Raises PostroomError."""
     names = list(audiences()(request))
     if not names:
         request.live_logout = True  # type: ignore[attr-defined]
@@ -139,7 +141,9 @@ def _log_in(sender: object, request: HttpRequest | None, **_: object) -> None:
 
 
 def _log_out(sender: object, request: HttpRequest | None, user: Any, **_: object) -> None:
-    """Revokes this session's tokens, which disconnects the browser's other tabs but not the user's other devices."""
+    """Revokes this session's tokens and has the cookie deleted, which disconnects the browser's other tabs but not
+    the user's other devices. If the session has no id for live events, revokes all of the user's tokens. A
+    PostroomError or DatabaseError is only logged."""
     if request is None or user is None or settings().live_audiences is None:
         return
     request.live_logout = True  # type: ignore[attr-defined]

@@ -40,14 +40,16 @@ def words() -> list[str]:
 
 
 def reports_wrong_declarations() -> bool:
-    """Whether this command reports wrong declarations itself. In all other processes they raise an exception, so that
-    a web server, for example, does not start."""
+    """Returns whether the running command is one of ``REPORTING``, and its checks are neither skipped nor silenced.
+    In all other processes a wrong declaration raises an exception, so that a web server, for example, does not
+    start."""
     silenced = "--skip-checks" in words() or "postroom.E001" in settings.SILENCED_SYSTEM_CHECKS
     return any(word in REPORTING for word in words()[1:2]) and not silenced
 
 
 def remember() -> None:
-    """Stores the command line in the environment for ``repeat``. Call it before this process is replaced."""
+    """Stores the command line in the environment for ``repeat``, unless gevent or the like has patched threads. Call
+    it before this process is replaced."""
     os.environ.pop(VARIABLE, None)
     # Workers need real threads. If manage.py replaces them, as gevent does, executors load only the settings.
     if not inspect.isbuiltin(_thread.start_new_thread):
@@ -82,8 +84,8 @@ def _typed() -> list[str]:
 
 
 def repeat() -> bool:
-    """Runs the command line that ``remember`` has stored, which sets up Django. Returns False if there is none. The
-    program's exceptions pass through."""
+    """Runs the command line that ``remember`` has stored, if any, and returns whether that has set up Django. Raises
+    SettingsError if the program exits before it has; its other exceptions pass through."""
     global repeats
     remembered = os.environ.pop(VARIABLE, None)  # what this process starts may belong to another project
     if remembered is None:

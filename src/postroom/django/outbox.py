@@ -60,13 +60,13 @@ def _may_have_outbox(alias: str) -> bool:
 
 
 def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
-    """Every publish in Django comes here. In a transaction, it writes the messages into the broker, if that is in the
-    same database. Otherwise it writes them into the outbox, and a background thread publishes them after the commit.
-    Without a transaction, it publishes at once, after the events that were committed for the queue before.
+    """Publishes the messages as part of this thread's transaction: into the broker if that is in the same database,
+    and otherwise into the outbox, from which a background thread publishes them after the commit. Without a
+    transaction, it publishes at once, after the events that were committed for the queue before. Every publish in
+    Django comes here.
 
     If transactions are open on several databases, it uses that of ``using``, else that of ``default``, else the
-    first. One that cannot write is passed over. Raises OutboxError if the database has no outbox.
-    """
+    first. One that cannot write is passed over. Raises OutboxError if the database has no outbox."""
     _carry_out(QueueOperation.publication(queue, messages, delay), using)
 
 
@@ -98,14 +98,16 @@ def _alias_in_transaction(using: str | None) -> str | None:
 
 
 def _read_only_for_now(using: str | None) -> Any:
-    """Returns a read-only connection that the routers do not treat as a replica. It may be a primary that is fenced
-    or has failed over. Then a write will roll its transaction back, so an event has to wait for the commit."""
+    """Returns a connection in ``atomic()``, other than a test's, whose database may have an outbox, or None. Call it
+    when no open transaction can write. The database may then be a primary that is fenced or has failed over, where a
+    write will roll the transaction back, so an event has to wait for the commit."""
     in_atomic = (each for each in _with_transactions(using) if each.in_atomic_block and not _belongs_to_test(each))
     return next((each for each in in_atomic if _may_have_outbox(each.alias)), None)
 
 
 def _with_transactions(using: str | None) -> list[Any]:
-    """Returns this thread's connections that are in a transaction, the preferred one first."""
+    """Returns this thread's connections that are in a transaction, or only that of ``using``. Those of a test come
+    last, and otherwise the default one comes first. Raises PostroomError if ``using`` is unknown."""
     if using is not None and using not in connections:
         raise PostroomError(f"using={using!r} names no database of DATABASES; there are {', '.join(connections)}")
     used = connections.all(initialized_only=True)
@@ -115,8 +117,8 @@ def _with_transactions(using: str | None) -> list[Any]:
 
 
 def _may_write(connection: Any) -> bool:
-    """Returns whether a connection can write. The default one is not asked, to save a query: its publish would
-    raise."""
+    """Returns whether a connection can write. The default one is assumed to, which saves a query: if it cannot, the
+    publish raises."""
     return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(connection, _may_have_outbox(connection.alias))
 
 
@@ -158,8 +160,8 @@ def _write(alias: str, operation: QueueOperation) -> None:
 
 
 def _on_commit(connection: Any, callback: Callable[[], object], events: Uncommitted | None) -> None:
-    """Registers a callback that carries its events. Django forgets it at the commit, and at any rollback that undoes
-    them."""
+    """Registers ``callback`` for the commit, with ``events`` attached so that ``uncommitted`` finds them. Django
+    forgets the callback at the commit, and at any rollback that undoes the events."""
     vars(callback)["postroom_events"] = events
     connection.on_commit(callback)
 
@@ -174,7 +176,8 @@ def uncommitted(event_id: str) -> Uncommitted | None:
 
 @contextmanager
 def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
-    """Yields the open transaction of this database. Raises OutboxError if the queue's events cannot join it."""
+    """Yields the open transaction of this database. On PostgreSQL, the first use calls ``_publish_leftovers``. Raises
+    OutboxError if the queue's events cannot join the transaction."""
     connection = connections[alias]
     if connection.vendor not in VENDORS:
         raise OutboxError(
@@ -251,7 +254,8 @@ def _in_outbox(alias: str, queue: str, events: Uncommitted | None) -> None:
 
 @cache  # of those that have passed
 def _refuse_lost_log(alias: str) -> None:
-    """Raises OutboxError if other containers, and the next one here, would not see what this database commits."""
+    """Raises OutboxError if this is an SQLite database whose write-ahead log would be lost with the container, so
+    that other containers, and the next one here, would not see its commits."""
     with connections[alias].cursor():  # connects
         database = on_this_connection(alias)
     database.refuse_lost_log()
@@ -269,7 +273,8 @@ _written = _Written()
 
 
 def _put_committed(queue: str) -> None:
-    """Makes sure that the background relay knows of what this thread has committed for the queue."""
+    """Hands the outbox rows that this thread has written for the queue to the background relay, if their transaction
+    has ended and their commit callback has not run."""
     # Our callback of a commit may not have run: another one may publish before it, or fail, so that it never runs.
     for place in [each for each in _written.places if each[1] == queue]:
         if current().test_relay is None and not _in_transaction(connections[place[0]]):

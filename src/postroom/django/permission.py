@@ -16,7 +16,8 @@ View = Callable[..., HttpResponseBase]
 
 
 def visible_to(setting: str) -> Callable[[View], View]:
-    """Decorates a view that only staff may see, unless this setting names a function that decides."""
+    """Returns a view decorator that admits staff, or the users whom the function that this setting names accepts. It
+    redirects anonymous users to the login, and raises PermissionDenied for the others."""
 
     def may_look(user: Any) -> bool:
         if user.is_authenticated and not allowed(setting, getattr(user, "is_staff", False), user):

@@ -25,7 +25,7 @@ VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 
 def postroom_programs() -> "Programs":
-    """Tells ``postroom deploy`` how this project's programs are started."""
+    """Returns how this project's programs are started, for ``postroom deploy``."""
     from .deployment import programs
 
     return programs()

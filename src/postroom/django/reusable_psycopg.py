@@ -23,7 +23,8 @@ _OPTIONS: Final = ("cursor_factory", "server_cursor_factory", "row_factory", "pr
 
 
 def reusable(connection: Any) -> Any:
-    """Returns an ``idle_connections.Reusable`` for this new connection, or None."""
+    """Returns an ``idle_connections.Reusable`` for this new connection, or None if its class is not the known one or
+    libpq has no pipeline mode."""
     known = type(connection) is psycopg.Connection and hasattr(connection, "_adapters")
     return _Reusable(connection) if known and psycopg.Pipeline.is_supported() else None
 
@@ -40,7 +41,9 @@ class _Reusable:
         self._autocommit = connection.autocommit
 
     def reset(self, time_zone: str | None) -> bool:
-        """Sends the reset, which the server runs at once. Its answer is read by ``reopen``."""
+        """Detaches ``connection`` from libpq's, and sends the statements that reset the session and set
+        ``time_zone``, without waiting: ``reopen`` reads the answer. Returns False if the connection is not idle or
+        sending fails."""
         pgconn = self._pgconn
         if (
             pgconn.transaction_status != pq.TransactionStatus.IDLE
@@ -89,7 +92,8 @@ class _Reusable:
         return True
 
     def _succeeded(self, until: float) -> bool:
-        """Reads the results up to the end of the pipeline. Returns False after an error, or if it is too late."""
+        """Reads the results up to the end of the pipeline, and returns whether all have succeeded before the
+        monotonic time ``until``."""
         pgconn = self._pgconn
         while pgconn.status == pq.ConnStatus.OK:
             if pgconn.is_busy():

@@ -10,7 +10,8 @@ from postroom.base.databases.drivers import CHECK_CLIENT
 
 
 def reusable(connection: Any) -> Any:
-    """Returns an ``idle_connections.Reusable`` for this new connection, or None."""
+    """Returns an ``idle_connections.Reusable`` for this new connection, or None unless it has psycopg2's own
+    class."""
     return _Reusable(connection) if type(connection) is psycopg2.extensions.connection else None
 
 
@@ -23,7 +24,9 @@ class _Reusable:
         self._cursor_factory = connection.cursor_factory
 
     def reset(self, time_zone: str | None) -> bool:
-        """Waits for the reset, because this driver cannot send a statement without that."""
+        """Resets the session and the driver's state, and waits for that, because psycopg2 cannot only send a
+        statement. Returns False if something else still refers to the connection, it is not idle, or the reset
+        fails."""
         if sys.getrefcount(self.connection) > 2:  # ours and the argument. Each cursor has one too
             return False
         connection = self.connection

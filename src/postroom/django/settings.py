@@ -16,7 +16,8 @@ KEYS = tuple(name.upper() for name in SETTINGS if name not in ("app", "outbox"))
 
 
 def take_settings(database: ApplicationDatabase | None = None) -> None:
-    """Applies ``POSTROOM``. Relative paths start at BASE_DIR. Raises SettingsError."""
+    """Validates the keys of ``POSTROOM``, and applies it with ``database`` as the application's database. Relative
+    paths start at BASE_DIR. Raises SettingsError."""
     given = getattr(settings, "POSTROOM", {})
     if not isinstance(given, Mapping):
         raise SettingsError(f'POSTROOM in settings must be a dict such as {{"BROKER": "…"}}, not {type(given)}')

@@ -25,8 +25,9 @@ class Declared(NamedTuple):
 
 
 def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared]:
-    """Returns what consumers will not find. Call it after the workers and the modules ``jobs`` have been imported.
-    ``with_workers`` are the modules that this has added to ``sys.modules``."""
+    """Returns the jobs, flows and workers that are declared in modules which no consumer imports. Call it after
+    importing the workers and the modules ``jobs``; ``with_workers`` are the modules that this added to
+    ``sys.modules``."""
     urls = getattr(settings, "ROOT_URLCONF", None)
     if urls:
         get_resolver().urlconf_module  # noqa: B018 - imports the views, as Django's own checks do
@@ -48,7 +49,8 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
 
 
 def _in_registry() -> Iterator[Declared]:
-    """Yields the module of each worker's function, and that of its declaration, which differs if it is wrapped."""
+    """Yields a ``Declared`` for each registered worker or job with the module of its function, and another with the
+    module of its declaration, which differs if the function is wrapped."""
     assigned = assignments()
     companions = {name for each in assigned.values() for name in each.companions}
     for queue, assignment in assigned.items():
@@ -58,7 +60,8 @@ def _in_registry() -> Iterator[Declared]:
 
 
 def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
-    """Yields the declarations in the project's apps that only a command or a function imports, or nothing does."""
+    """Yields the declarations in the source of those modules of the project's apps that this process has not
+    imported, as when only a command or a function imports them."""
     own = filter(None, (_own(sources, app.name) for app in apps.get_app_configs()))
     for module in (module for package in own for module in package.descendants()):
         if module.name not in sys.modules and "postroom" in module.text:
@@ -68,7 +71,8 @@ def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
 
 
 def _by_factories(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
-    """Yields the calls that may declare workers in the undiscovered modules of ``jobs`` and ``tasks``."""
+    """Yields the calls that may declare workers in the apps' ``jobs`` and ``tasks`` modules and packages. It skips
+    the modules in the argument ``jobs``, which discovery has found."""
     names = [f"{app.name}.{name}" for app in apps.get_app_configs() for name in ("jobs", "tasks")]
     for package in filter(None, (_own(sources, name) for name in names)):
         for module in (package, *package.descendants(with_folders=True)):
@@ -95,7 +99,9 @@ def _imported_by_consumers(sources: Sources, jobs: list[str]) -> Iterator[str]:
 
 
 def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_functions: bool = False) -> set[str]:
-    """Returns these names and all that they import, directly or not. The modules ``done`` are not read."""
+    """Returns the module names ``first``, their parent packages, and all that the project's modules among them
+    import, transitively. The modules ``done`` are not read. ``in_functions`` also follows imports inside
+    functions."""
     reached: set[str] = set()
     waiting = list(first)
     while waiting:
@@ -109,8 +115,8 @@ def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_f
 
 
 def _own(sources: Sources, name: str) -> Module | None:
-    """Returns the module if it belongs to the project. That may be installed like a library, so the package of its
-    settings and those of its workers count too."""
+    """Returns the module's source if it belongs to the project, and otherwise None. A project may be installed like a
+    library, so the package of its settings and those of its workers count too."""
     top, module = name.partition(".")[0], sources.find(name)
     if module is None or top == "postroom":
         return None

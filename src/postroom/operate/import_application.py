@@ -19,7 +19,7 @@ def load_application(app: str) -> ModuleType:
 
 
 def describe_import_error(error: Exception) -> str:
-    """An error of an import and the application's line that raised it, in one line."""
+    """Returns one line with an import error's type and message, and the file and line that raised it."""
     what = traceback.format_exception_only(error)[-1].strip()
     if isinstance(error, SyntaxError):
         return f"{what} ({error.filename}, line {error.lineno})"

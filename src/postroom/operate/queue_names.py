@@ -11,7 +11,7 @@ from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
 
 def known_queues(broker: Broker) -> list[str]:
-    """The names of the queues that the application declares or that exist in the broker."""
+    """Returns the sorted names of the queues that the application declares or that exist in the broker."""
     return sorted({queue.name for queue in registry.queues()} | set(broker.queues()))
 
 

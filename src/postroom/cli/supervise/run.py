@@ -18,11 +18,10 @@ from .supervisor import Program, Supervisor
 
 
 async def run(app: str, grace: float, pool: list[str], reload: bool, as_json: bool) -> None:
-    """Runs the application's workers and programs until a signal stops them. ``pool`` are the flags that size
-    the consumer.
+    """Runs the application's workers and programs until a signal stops them. ``pool`` has the flags that size the
+    consumer. With ``reload``, the workers reload when a Python file is saved.
 
-    If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed.
-    """
+    If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed."""
     if reload and find_spec("watchfiles") is None:
         raise PostroomError("--reload needs watchfiles: pip install 'postroom[reload]'")
     application = await ask(app)
@@ -61,7 +60,8 @@ def _programs(app: str, application: Application, grace: float, pool: list[str],
 
 
 async def _ask_after_save(app: str, before: Application) -> Application:
-    """Prints the error, waits until a file is saved, and asks the application again."""
+    """Prints ``before.mistake``, and returns the application's description from a new import. If that still has the
+    same mistake, it first waits until a file is saved."""
     show(f"{before.mistake}\nwaiting for a file to be saved", file=sys.stderr, flush=True)
     saved = asyncio.Event()
     watching = asyncio.ensure_future(_watch(before.folders, saved.set))
@@ -75,8 +75,8 @@ async def _ask_after_save(app: str, before: Application) -> Application:
 
 
 async def _watch(folders: list[str], changed: Callable[[], None]) -> None:
-    """Calls ``changed`` when Python files below the folders were saved, created or deleted. Changes within 50 ms
-    cause one call."""
+    """Calls ``changed`` when Python files below the folders were saved, created or deleted, after deleting their
+    bytecode. Changes within 50 ms cause one call."""
     import watchfiles
 
     async for changes in watchfiles.awatch(

@@ -95,7 +95,8 @@ class Supervisor:
                 await asyncio.wait_for(self._wake_up.wait(), delay)
 
     async def _run_once(self, program: Program) -> str:
-        """Runs a program once. Returns how it ended."""
+        """Runs a program in a process group of its own and forwards its output. When it exits, kills the rest of the
+        group. Returns a phrase that says how it ended, or why it could not start."""
         try:
             process = await asyncio.create_subprocess_exec(
                 *program.command,

@@ -29,7 +29,8 @@ class Refreshed(Generic[T]):
         self._until = 0.0
 
     def get(self) -> T:
-        """Waits for the first value as long as that takes. Raises what ``read`` raises."""
+        """Returns the cached value, and starts a refresh if it has expired. Waits up to ``timeout`` for the refresh,
+        or without a limit if there is no previous value or that is too old. Raises what ``read`` raises."""
         with self._lock:
             if self._latest is None or (self._latest.done() and time.monotonic() >= self._until):
                 self._before, self._latest = self._latest, in_background(self._refresh)
@@ -41,7 +42,7 @@ class Refreshed(Generic[T]):
         return before.result()
 
     def forget(self) -> None:
-        """The next ``get`` waits for a new value, also if one is being read now."""
+        """Discards the cached value and any read in progress, so that the next ``get`` waits for a new value."""
         with self._lock:
             self._latest = None
 

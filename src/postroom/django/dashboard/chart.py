@@ -74,7 +74,8 @@ def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]
 
 
 def sparkline(steps: Sequence[AttemptCounts]) -> dict[str, Any]:
-    """Returns the small chart in a queue's row, which has no axes."""
+    """Returns the SVG paths of the small chart in a queue's row: stacked finished and failed attempts, with one bar
+    for two intervals."""
     pairs = list(zip(steps[::2], steps[1::2], strict=True))  # it is too narrow for a bar a minute
     lower = [one.finished + other.finished for one, other in pairs]
     upper = [one.failed_or_buried + other.failed_or_buried for one, other in pairs]
@@ -98,7 +99,8 @@ def _bars(
     upper_of: Callable[[AttemptCounts], int],
     *words: str,
 ) -> dict[str, Any]:
-    """Returns a chart of two stacked counts. ``words`` name them."""
+    """Returns a bar chart that stacks ``upper_of`` on ``lower_of`` for each interval. The two ``words`` label the
+    lower and the upper count."""
     lower, upper = [lower_of(step) for step in steps], [upper_of(step) for step in steps]
     most = max(map(sum, zip(lower, upper, strict=True)))
     top = _round_up(max(most, 2))
@@ -114,7 +116,8 @@ def _bars(
 
 
 def _stacked(lower: Sequence[int], upper: Sequence[int], top: float) -> dict[str, str]:
-    """Returns two SVG paths with a vertical line for each interval. Even a single event is visible."""
+    """Returns the SVG paths of two stacked series, with a vertical line for each interval. ``top`` is the count at
+    the chart's full height. Even a single event is visible."""
     below, above = [], []
     for place, (one, other) in enumerate(zip(lower, upper, strict=True)):
         middle = HEIGHT - (max(2.0, one / top * HEIGHT) if one else 0)
@@ -167,7 +170,7 @@ def _marks(releases: Sequence[tuple[float, str]]) -> list[dict[str, str]]:
 
 
 def _round_up(value: float) -> float:
-    """Returns the next round number whose half is round too."""
+    """Rounds up to 1, 2, 4, 6 or 8 times a power of ten, so that the middle of an axis is a round number too."""
     unit = 10.0 ** math.floor(math.log10(value))
     return next(each * unit for each in (1, 2, 4, 6, 8, 10) if each * unit >= value)
 

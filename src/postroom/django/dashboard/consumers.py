@@ -46,7 +46,8 @@ def consumers(request: HttpRequest) -> HttpResponse:
 
 
 def consumer_rows(queues: Sequence[ListedQueue]) -> dict[str, Any]:
-    """Describes the consumers of these queues. Those that need attention come first."""
+    """Returns the template context with up to ``MAX_CONSUMERS`` rows for the consumers of these queues, and their
+    total number. Those that need attention come first."""
     by_consumer: defaultdict[str, list[WorkerReport]] = defaultdict(list)
     for state in queues:
         for report in state.reports:
@@ -57,7 +58,8 @@ def consumer_rows(queues: Sequence[ListedQueue]) -> dict[str, Any]:
 
 
 def running_events(queues: Sequence[ListedQueue], user: Any, most: int) -> dict[str, Any]:
-    """Describes up to ``most`` running events: those that run for too long, and then the longest."""
+    """Returns the template context with up to ``most`` rows for running events, and their total number. Those that
+    run for too long come first, and then the longest."""
     running = [(each, report) for state in queues for report in state.reports for each in report.running]
     running.sort(key=lambda pair: (not _is_late(*pair), -pair[0].seconds))
     return {"running": [_running_event(*pair, user) for pair in running[:most]], "running_count": len(running)}

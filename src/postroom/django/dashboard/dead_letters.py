@@ -74,8 +74,9 @@ class DeadLetters:
         self._known: defaultdict[str, _Cached] = defaultdict(_Cached)
 
     def groups(self, numbers: Mapping[str, int]) -> list[LetterGroup]:
-        """Returns the cached groups of these queues, the latest first. Reads the letters of a queue only if their
-        number has changed. ``numbers``: how many each has."""
+        """Returns the cached groups of the queues in ``numbers``, which has each queue's number of dead letters, the
+        latest first. If a number has changed, reads that queue again in the background and waits at most
+        ``PAGE_TIMEOUT``, so the groups may be out of date."""
         with self._lock:
             now = time.monotonic()
             changed = {

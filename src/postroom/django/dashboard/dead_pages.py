@@ -35,7 +35,8 @@ MAX_ERRORS: Final = 200
 
 @page()
 def dead_letters(request: HttpRequest) -> HttpResponse:
-    """Lists the dead letters of all queues, grouped by error."""
+    """Lists the dead letters of all queues or of ``?queue``, grouped by queue, name and error. ``?find`` redirects to
+    the search."""
     if wanted := request.GET.get("find", "").strip():
         return redirect(search_url(q=anywhere(wanted), state="dead"))
     letters = watch().dead
@@ -72,7 +73,8 @@ def _dead_numbers(queue: str | None = None) -> dict[str, int]:
 
 @page("POST")
 def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
-    """Lists a queue's dead letters with the same error, and shows one in full. A POST requeues or drops them."""
+    """Lists a queue's dead letters with the ``error_group_id`` ``error``, and shows ``?letter`` or the latest in
+    full. A POST requeues or drops them, or requeues one with an edited payload."""
     text = problem = None
     if request.method == "POST":
         if "edit" not in request.POST:
@@ -105,7 +107,8 @@ def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
 
 
 def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None:
-    """Requeues a dead letter with another payload. Raises PostroomError if that is not possible."""
+    """Requeues a dead letter with another payload, and records that in the audit log. Raises PermissionDenied if the
+    user may not see payloads, and PostroomError if the letter is gone or the payload cannot be published."""
     if not may_see_payloads(request.user, queue):
         raise PermissionDenied
     broker = watch().broker
@@ -118,7 +121,8 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
 
 
 def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpResponse:
-    """Requeues or drops the selected letters, or all with this error that the page has counted."""
+    """Requeues or drops the selected letters, or all with this error that the page has counted, and redirects to the
+    list. After ``MOVE_TIMEOUT`` it redirects anyway, and the work continues in the background."""
     if "drop" in request.POST:
         action, done, move = "drop", "dropped", drop_dead_letters
     else:

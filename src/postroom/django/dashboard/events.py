@@ -58,7 +58,8 @@ def whole_payload(body: bytes) -> str:
 
 
 def whole_letter(message: Message, payloads: bool) -> dict[str, Any]:
-    """Describes a dead letter. ``editable`` is the payload as text, unless it is too long."""
+    """Returns the template context of a dead letter. Only with the permission ``payloads`` does it have the payload,
+    the traceback and ``editable``: the payload for the form, or empty if it is too long or binary."""
     its: dict[str, Any] = {"letter": dead_letter_details(message)}
     if payloads:
         its["payload"] = whole_payload(message.body)

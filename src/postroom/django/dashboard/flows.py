@@ -75,7 +75,8 @@ def listed(request: HttpRequest, queue: str) -> HttpResponse:
 
 
 def _flows_of(request: HttpRequest, queues: list[str]) -> dict[str, Any]:
-    """Counts the flows of these queues, and lists those in the state ``?state``, or in any."""
+    """Returns the template context of a list of flows: the counts of these queues' unfinished flows, and rows for the
+    oldest ones in the state ``?state``, or in any."""
     broker = watch().broker
     counts = count_flows(broker, queues) if queues else {}
     wanted = [
@@ -148,7 +149,8 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
 
 
 def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> None:
-    """Raises BadBody if the value of a notification is no JSON, and PostroomError."""
+    """Applies one of ``ACTIONS`` to the flow with the id ``event``; ``given`` is the posted form. Raises BadBody if
+    the value of a notification is not JSON, and PostroomError if the action no longer applies or fails."""
     done: object = True
     match action:
         case "requeue":
@@ -176,7 +178,8 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
 
 
 def _permitted(its: FlowDetails, payloads: bool) -> FlowDetails:
-    """Without permission to see ``payloads``, removes errors, results and progress, which may quote them."""
+    """Returns the details unchanged if the user may see ``payloads``. Otherwise returns a copy without results,
+    tracebacks, progress and the messages of errors, which may quote payloads."""
     if payloads:
         return its
     steps = [structs.replace(each, result="", error=shown(each.error, False), traceback="") for each in its.steps]

@@ -38,9 +38,9 @@ SECTIONS: Final = {
 
 
 def page(*methods: str) -> Callable[[View], View]:
-    """Returns a view decorator that checks permissions, and shows an error page if the broker is unavailable.
-    ``methods`` are allowed besides GET. A POST changes a queue, so it needs a further permission. If the path
-    names no queue, the view must check it."""
+    """Returns a view decorator that checks permissions, disables caching, and turns a PostroomError into an error
+    page with status 503. ``methods`` are allowed besides GET and HEAD. A POST needs the permission to change the
+    queue in its path; if the path names no queue, the view must check that itself."""
 
     def decorate(view: View) -> View:
         @wraps(view)
@@ -65,9 +65,9 @@ def page(*methods: str) -> Callable[[View], View]:
 
 
 def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any], queue: str = "") -> HttpResponse:
-    """Renders a page. With ``?live``, only the part that changes, as JSON: see dashboard.js. Pages with such a part
-    have ``live`` in their context. ``queue``: the one that the page is about. The heading is not called ``title``,
-    because layouts such as the admin's show that too."""
+    """Renders the template ``name``. With ``?live``, returns only the part that changes, as JSON: see dashboard.js.
+    Pages with such a part have ``live`` in their context. ``queue`` adds that queue and the user's permissions for it
+    to the context. The heading is not called ``title``, because layouts such as the admin's show that too."""
     part = "live" in request.GET
     frame = f"postroom/dashboard/{'live' if part else 'frame'}.html"
     its = {"name": name, "heading": heading, "frame": frame, "section": SECTIONS.get(name, name), **context}
@@ -104,8 +104,8 @@ _RAISED = re.compile(r"(?:it failed: |all \d+ attempts failed, the last with )([
 
 
 def shown(reason: str, payloads: bool) -> str:
-    """Returns why an event was buried. Without permission to see payloads, only the type of an exception, because its
-    text may contain parts of them."""
+    """Returns the first line of the reason why an event failed or was buried. Without the permission ``payloads``,
+    only the exception's type or the text before the colon, because the rest may quote a payload."""
     if payloads:
         return first_line(reason) or "no reason is given"
     raised = _RAISED.match(reason)

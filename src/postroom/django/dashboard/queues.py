@@ -83,8 +83,8 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
 
 
 def _await_consumers(broker: Broker, queue: str) -> None:
-    """Waits until the queue has consumers again after a pause, so that the page does not say that there are none.
-    They come within 2 seconds."""
+    """Waits up to ``RESUME_TIMEOUT`` until a resumed queue has consumers, so that the page does not say that there
+    are none. They come within 2 seconds."""
     until = time.monotonic() + RESUME_TIMEOUT
     while not broker.figures(queue).consumers and time.monotonic() < until:
         time.sleep(0.1)

@@ -69,7 +69,8 @@ def verdict(snapshot: Snapshot) -> str:
 
 
 def problem_list(problems: Sequence[Problem], user: Any) -> dict[str, Any]:
-    """Describes the problems for this user: those that are shown at first, and ``more_problems``."""
+    """Returns the template context of a list of problems, as this user may see them. The first ``OF_A_KIND`` of each
+    state are in ``problems``, and up to ``MAX_MORE`` others in ``more_problems``."""
     seen: Counter[CheckState] = Counter()
     first: list[Problem] = []
     more: list[Problem] = []
@@ -155,7 +156,8 @@ def hour_numbers(hour: AttemptCounts | None, queue: str, links: Links) -> list[N
 
 
 def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
-    """An error's message may quote a payload in words that are not masked, so it needs the permission too."""
+    """Returns a problem's row. Its private details and the messages of its errors need the permission to see
+    payloads, because a message may quote a payload in words that are not masked."""
     errors = problem.errors or ([problem.error] if problem.error else [])
     payloads = bool(problem.private or errors) and may_see_payloads(user, problem.queue)
     return {
@@ -186,7 +188,8 @@ def _label(problem: Problem) -> str:
 
 
 def _as_typed(command: str) -> str:
-    """Outside a Django project there is no settings module, and the commands need ``--app``."""
+    """Returns a command as the user must type it: with ``manage.py`` in a Django project, and otherwise with
+    ``--app`` if an application is named."""
     if settings.SETTINGS_MODULE and apps.is_installed("postroom.django"):
         return by_manage(command)
     app = current_settings().app

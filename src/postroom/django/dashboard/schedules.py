@@ -29,7 +29,8 @@ def listed(request: HttpRequest) -> HttpResponse:
 
 @page("POST")
 def run_now(request: HttpRequest, queue: str) -> HttpResponse:
-    """Publishes an extra event of the queue's own schedule, or of the stored one with the given name."""
+    """Publishes, on a POST, an extra event of the queue's own schedule or of its stored one with the posted ``name``,
+    and redirects to the list. Raises Http404 if the queue has no such schedule. A GET shows the list."""
     if request.method != "POST":
         return _list(request)
     name = request.POST.get("name") or None

@@ -65,7 +65,8 @@ def search_url(**parameters: str) -> str:
 
 
 def anywhere(text: str) -> str:
-    """Returns the query for the parameter ``find``, which also matches a part of a word."""
+    """Returns the text between asterisks, so that a search also matches a part of a word. An empty text and
+    ``FIELD=VALUE`` are returned unchanged."""
     return text if not text or "=" in text else f"*{text}*"
 
 
@@ -140,7 +141,8 @@ def _number(found: SearchResult, state: str) -> str:
 
 @page("POST")
 def action(request: HttpRequest, name: str) -> HttpResponse:
-    """Shows what an action would change. Its form has the fingerprints of these events, and a POST changes them."""
+    """Previews which of a search's events the action ``name`` would change. The form has their fingerprints, and a
+    POST applies the action to exactly those events. Both cover only queues that the user may change."""
     if name not in SEARCH_ACTIONS:
         raise Http404(f"there is no action {name!r}")
     given, broker = _parameters(request), watch().broker

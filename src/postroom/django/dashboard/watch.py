@@ -83,7 +83,7 @@ _lock = threading.Lock()
 
 
 def watch() -> Watch:
-    """Returns this process's ``Watch``, which the first call starts."""
+    """Returns this process's ``Watch``, which it starts on the first call and replaces if the broker has changed."""
     global _watch
     broker = extend.broker()
     with _lock:

@@ -17,8 +17,8 @@ from postroom.django import manage
 
 
 def become_consumer_early() -> None:
-    """Runs the command ``process_queue`` now, if it is what Django is being set up for. Otherwise this process would
-    import all models, only to be replaced. An app that precedes ours in INSTALLED_APPS may override the command."""
+    """Runs the command ``process_queue`` now, if it is what Django is being set up for, unless an app that precedes
+    ours in INSTALLED_APPS overrides it. Otherwise this process would import all models, only to be replaced."""
     program, *words = manage.words() or [""]
     typed = words[:1]
     if typed == ["postroom"]:
@@ -32,7 +32,8 @@ def become_consumer_early() -> None:
 
 def become(verb: str, words: Sequence[str]) -> NoReturn:
     """Replaces this process by ``postroom VERB``, with the same environment, module path and flags of the
-    interpreter. The processes that it starts run ``manage.py`` again, and end up here."""
+    interpreter. In the processes that it starts, which run ``manage.py`` again only to set up Django, raises
+    SystemExit instead."""
     if manage.repeats:
         raise SystemExit
     manage.remember()

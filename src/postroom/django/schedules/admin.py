@@ -66,7 +66,8 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
 
     @contextmanager
     def _reporting(self, request: HttpRequest, schedule: Schedule) -> Iterator[None]:
-        """Shows a schedule's error as a message, so that the action continues with the other schedules."""
+        """Shows a PostroomError from the block as a message about this schedule, so that the action continues with
+        the other schedules."""
         try:
             yield
         except PostroomError as error:

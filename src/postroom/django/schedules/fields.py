@@ -20,7 +20,8 @@ class MomentField(models.DateTimeField):  # type: ignore[type-arg]  # Django's f
         return name, "django.db.models.DateTimeField", args, kwargs
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        """Selects UTC on PostgreSQL, which would otherwise convert to the local time zone."""
+        """Selects the column in UTC on PostgreSQL with ``USE_TZ = False``, where it would be converted to local
+        time."""
         if not settings.USE_TZ and compiler.connection.vendor == "postgresql":
             sql = f"({sql}) AT TIME ZONE 'UTC'"
         return sql, params

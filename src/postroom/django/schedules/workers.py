@@ -26,7 +26,9 @@ MOMENT = timedelta(microseconds=1)
 
 @assign_queue("schedules", every="10s", once=True)
 def publish_events(_: Tick) -> None:
-    """Publishes the events that are due before the next call."""
+    """Publishes the events of the stored schedules that are due within ``AHEAD``, and advances each schedule, unless
+    it is blocked. A schedule's error is stored as its ``problem``; only DatabaseError and OutboxError end the
+    call."""
     now = datetime.now(UTC)
     figures = cache(_figures)
     for schedule in Schedule._default_manager.select_for_update().filter(next__lte=now + AHEAD):
@@ -44,8 +46,9 @@ def publish_events(_: Tick) -> None:
 
 
 def _is_blocked(schedule: Schedule, now: datetime, figures_of: Callable[[str], Figures | None]) -> bool:
-    """Returns whether the schedule's latest event still waits, so that another would only pile up behind it. The
-    schedule then stays due, and its ``missed`` decides what is published once the queue has moved on."""
+    """Returns whether another event would only pile up: the schedule's latest one still waits or, with ``missed`` set
+    to ``latest``, any event waits in a queue that is paused or has no consumer. Never with ``missed`` set to ``all``.
+    A blocked schedule stays due, and ``missed`` decides what is published once the queue has moved on."""
     if not schedule.enabled or schedule.missed == Schedule.Missed.ALL or schedule.latest is None:
         return False
     queue = find_queue(schedule.queue)  # the schedule may name a job on a shared queue
@@ -70,7 +73,8 @@ def _figures(queue: str) -> Figures | None:
 
 
 def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
-    """Publishes the events of one schedule. Returns what has changed in its row."""
+    """Publishes a schedule's events that are due, and with a delay those due within ``AHEAD``, unless the queue has
+    an order. A disabled schedule only advances. Returns the fields to update in its row."""
     times = schedule.times()
     queue = find_queue(schedule.queue)
     until = now + AHEAD if queue.order is None else now  # a queue with an order takes no delayed events

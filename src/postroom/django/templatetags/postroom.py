@@ -20,7 +20,8 @@ register = template.Library()
 
 @register.simple_tag(takes_context=True)
 def live_events(context: dict[str, Any]) -> SafeString:
-    """Renders the scripts that connect the page, or nothing if the user has no audience. Put it into the ``head``."""
+    """Renders the scripts that connect the page to live events and issues its token, or renders nothing if the user
+    has no audience. Put it into the ``head``."""
     audiences()  # says what is missing
     request = _request(context, "live_events")
     rights = new_token(request)

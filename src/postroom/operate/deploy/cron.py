@@ -6,7 +6,7 @@ from .plan import Plan
 
 
 def text(plan: Plan) -> str:
-    """For ``/etc/cron.d``: runs the checks each minute, and writes the results into files."""
+    """Returns a file for ``/etc/cron.d`` that runs each check once a minute and writes its result into a file."""
     environment = "".join(f'{name}="{value}"\n' for name, value in plan.environment.items())
     printed = f"""\
 # Postroom's checks, printed by `postroom deploy cron`. The checks know the queues themselves.

@@ -95,7 +95,8 @@ class Pods:
 {listed}"""
 
     def consumer(self, name: str, queues: list[str]) -> list[str]:
-        """Returns the Deployment and the scaler of one of ``queues_by_consumer``."""
+        """Returns the Deployment and the scaler of a consumer, as YAML. ``name`` and ``queues`` are an item of
+        ``queues_by_consumer``."""
         plan, shared = self._plan, name == SHARED_CONSUMER
         command = plan.consumer("--shared" if shared else f"--queue={queues[0]}")
         # Without --grace, Celery's tasks would get any time, and Kubernetes would kill them instead.
@@ -144,8 +145,9 @@ class Pods:
     def _deployment(
         self, program: str, command: list[str], port: int = 0, path: str = "", ready_path: str = ""
     ) -> Manifest:
-        """``path`` answers whether a restart would help; without it, an open ``port`` counts as alive.
-        ``ready_path`` answers whether the program can serve."""
+        """Returns a Deployment with one replica that runs ``command``. With a ``port``, it has probes: liveness
+        requests ``path``, or only connects if there is none, and readiness requests ``ready_path``, or does as
+        liveness does."""
         container: dict[str, Any] = {
             "name": "postroom",
             "image": self._image,

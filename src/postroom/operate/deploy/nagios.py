@@ -7,8 +7,8 @@ from .plan import Plan
 
 
 def text(plan: Plan) -> str:
-    """For Nagios: a service for each check. It reads the results that cron wrote, so it needs no access to the
-    application."""
+    """Returns a Nagios configuration with a service for each check. The services read the results that cron has
+    written, so Nagios needs no access to the application."""
     name = plan.name
     printed = f"""\
 # Postroom's checks, printed by `postroom deploy nagios`. A new queue changes nothing here.

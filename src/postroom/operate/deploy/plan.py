@@ -87,7 +87,8 @@ class Plan(Programs):
         return [*self.command, *([] if self.app else ["postroom"]), *words, *self.app]
 
     def consumer(self, which: str) -> list[str]:
-        """The command ``process_queue``. ``which``: the flag that selects queues."""
+        """Returns the command line that runs ``process_queue``. ``which`` is the flag that selects the queues; only
+        ``--shared`` gets the flags of ``pool``."""
         grace = [] if self.grace == DEFAULT_GRACE else [f"--grace={self.grace:g}"]
         verb = ["postroom", "process_queue"] if self.shadowed else ["process_queue"]
         return [*self.command, *verb, *self.app, *grace, which, *(self.pool if which == "--shared" else [])]
@@ -102,7 +103,7 @@ class Plan(Programs):
         return {name: (what, command) for name, (what, command) in services.items() if command}
 
     def checks(self) -> list[str]:
-        """Returns the arguments of ``check`` that must run regularly."""
+        """Returns the names of the checks that must run regularly, each an argument of ``postroom check``."""
         return ["worker", "queues", *(["outbox"] if self.outbox else []), *(["live"] if self.live else [])]
 
     def results(self) -> str:

@@ -99,7 +99,8 @@ groups:
 
 
 def _alert(name: str, expression: str, summary: str, topic: str, severity: str = "critical") -> str:
-    """Returns an alerting rule. ``topic``: for ``postroom help``. ``severity``: empty if the expression has one."""
+    """Returns an alerting rule as YAML. Its runbook is ``postroom help`` with ``topic``. Pass an empty ``severity``
+    if the expression's result already has that label."""
     labels = f"        labels:\n          severity: {severity}\n" if severity else ""
     return f"""\
       - alert: Postroom{name}

@@ -25,7 +25,7 @@ def schema_statements(vendor: str, namespace: str | None, role: str | None) -> l
 
 
 def is_own_table(vendor: str, schema_name: str, name: str) -> bool:
-    """Returns whether ``statements`` creates this table, in any namespace."""
+    """Returns whether ``schema_statements`` creates this table, in any namespace."""
     return name in TABLES or (vendor == "postgresql" and schema.is_table(schema_name, name))
 
 

@@ -7,8 +7,8 @@ from .systemd import literal
 
 
 def text(plan: Plan) -> str:
-    """For supervisord: a group with one program for queues that share a process, one for each dedicated queue, the
-    relay, the live server and the server for mails."""
+    """Returns a supervisord group with a program for the shared queues, one for each dedicated queue, and one for
+    each of ``plan.services()``."""
     programs = {
         **{f"{plan.name}-{name}": command for name, (_, command) in plan.services().items()},
         **({f"{plan.name}-shared": plan.consumer("--shared")} if plan.shared else {}),

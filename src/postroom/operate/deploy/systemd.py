@@ -18,8 +18,8 @@ OOMPolicy=continue
 
 
 def text(plan: Plan) -> str:
-    """For systemd: a unit for queues that share a process, a template for dedicated ones, the relay, the live server,
-    the server for mails, and a target for all. Each file begins with a line that says where it goes."""
+    """Returns the systemd units: one for the shared queues, a template for dedicated queues, one for each of
+    ``plan.services()``, and a target for all. Each file begins with a comment that gives its path."""
     units, wants = [], []
     if plan.shared:
         what = "the queues that share a process"
@@ -90,7 +90,7 @@ def command_line(words: list[str]) -> str:
 
 
 def _instance(queue: str) -> str:
-    """The queue's name as ``systemd-escape`` writes it."""
+    """Returns the queue's name as the instance name of a unit, escaped as ``systemd-escape`` does."""
     return re.sub(r"^\.|[^a-zA-Z0-9_.:]", lambda match: rf"\x{ord(match[0]):02x}", queue)
 
 

@@ -79,8 +79,8 @@ def select_events(
     most: int,
     allowed: Collection[str] | None = None,
 ) -> Selection:
-    """Searches as ``search_events`` does, and selects up to ``most`` events in the ``allowed`` queues, by default in
-    all."""
+    """Searches as ``search_events`` does, and returns the fingerprints of up to ``most`` events to which the action
+    applies, with up to ``limit`` hits of each state as a preview. ``allowed`` restricts it to these queues."""
     marks: defaultdict[str, set[bytes]] = defaultdict(set)
     total, too_many = 0, False
 
@@ -116,7 +116,8 @@ def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 
 
 def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
-    """Cancels flows and their steps one by one, because they need more than the deletion of an event."""
+    """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows and their steps
+    are cancelled one by one, because they need more than the deletion of an event."""
     has_flows, number = queue + SIGNALS_SUFFIX in known_queues(broker), 0
     if not has_flows:
         number = broker.cancel_many(queue, lambda each: h.STEP not in each.headers and _is_marked(queue, marks, each))

@@ -153,7 +153,7 @@ def _read_stream(broker: Broker) -> list[tuple[AuditEntry, float]]:
 
 
 def _decoded(body: bytes) -> AuditEntry | None:
-    """Returns None for anything but an entry, such as the ``null`` with which a stream begins."""
+    """Decodes an audit entry. Returns None for anything else, such as the ``null`` with which a stream begins."""
     try:
         return msgspec.json.decode(body, type=AuditEntry)
     except msgspec.DecodeError:

@@ -74,7 +74,7 @@ def with_id(*ids: str) -> LetterChooser:
 
 
 def _with_error(text: str) -> LetterChooser:
-    """Chooses the letters whose reason or last error contains ``text``, in upper or lower case."""
+    """Returns a chooser of the letters whose reason or last error contains ``text``, ignoring case."""
     wanted = text.casefold()
 
     def choose(message: Message) -> bool:
@@ -85,13 +85,13 @@ def _with_error(text: str) -> LetterChooser:
 
 
 def _in_group(error: str) -> LetterChooser:
-    """Chooses the letters of the groups with this ``error``."""
+    """Returns a chooser of the letters whose ``error_group_id`` is ``error``."""
     return lambda message: error_group_id(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
 
 
 def _with_payload(text: str, whole: bool) -> LetterChooser:
-    """Chooses the letters whose payload, as JSON, contains ``text``, in upper or lower case. With ``whole``, and if
-    it is an email address, it must be a whole value."""
+    """Returns a chooser of the letters whose payload contains ``text``, ignoring case. If ``whole`` is set or the
+    text is an email address, it must be a whole value of the JSON."""
     value = Value(text)
     if whole or value.is_address:
         return lambda message: value.in_json(message.body)
@@ -172,8 +172,8 @@ class LetterGroup(Struct):
 def group_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress
 ) -> list[LetterGroup]:
-    """Groups the chosen letters of these queues by name and error. Of each queue, the group with the latest letter
-    is the last."""
+    """Returns the chosen letters grouped by queue, name and error. A queue's groups are in the order of their latest
+    letters, oldest first."""
     found: dict[tuple[str, str], LetterGroup] = {}
 
     def look(queue: str, message: Message) -> None:
@@ -220,7 +220,8 @@ def queues_with_dead_letters(broker: Broker) -> list[str]:
 
 
 def error_group_id(reason: str, name: str = "") -> str:
-    """Returns the id by which errors are grouped. ``error_groups.signature`` says which are the same."""
+    """Returns a hash of an event's name and the ``error_groups.signature`` of its reason, by which dead letters are
+    grouped."""
     return sha256((name + signature(reason)).encode(errors="replace")).hexdigest()[:16]
 
 
@@ -265,8 +266,9 @@ def move(
 def sweep(
     broker: Broker, queues: Iterable[str], judge: Callable[[str, Message], SweepAction | None], progress: Progress
 ) -> Counter[SweepAction]:
-    """Calls ``judge`` with each queue and letter, and does what it returns; None keeps the letter. Returns how many
-    letters got each action. Raises BrokerError."""
+    """Calls ``judge`` with each dead letter of these queues and applies the action that it returns; None keeps the
+    letter. A dead flow is forgotten when its letter is dropped. Returns how many letters got each action. Raises
+    BrokerError."""
     counts: Counter[SweepAction] = Counter()
     seen = 0
 

@@ -163,8 +163,11 @@ class _CoreStores:
             )
 
     def _delete_waiting(self, queue: str, visit_ready: Callable[[Browsed], bool], delayed: set[str]) -> set[str]:
-        """Deletes the matching events, which ``_cancel`` would only mark on RabbitMQ, and returns their ids. This
-        takes the place of browsing the ready events, because those that are read twice would run in isolation."""
+        """Deletes the waiting events that contain the value, except steps of flows, and returns their ids. On
+        RabbitMQ, ``_cancel`` would only mark them.
+
+        Calls ``visit_ready`` with each event whose id is not in ``delayed``. That replaces browsing the ready events,
+        because events that are read twice would run in isolation."""
         ids = set()
 
         def choose(message: Message) -> bool:
@@ -185,7 +188,9 @@ class _CoreStores:
         return proceed()
 
     def history(self, consumers: Mapping[str, int]) -> None:
-        """``consumers`` has their number for each queue, which lacks those that are stopping."""
+        """Counts the recorded attempts that contain the value and, when deleting, erases them after the consumers
+        have flushed theirs. Notes what the history still keeps. ``consumers`` has the number of each queue's
+        consumers, without those that are stopping."""
         store = store_of(self._broker)
         # Consumers still buffer their latest attempts, also those of the events that were just cancelled. One that
         # has only just started has not yet said so in the history.
@@ -201,7 +206,8 @@ class _CoreStores:
             self._erasure.left.append("The value is the id of an event, which the history keeps until it expires.")
 
     def _await_recorders(self, consumers: Mapping[str, int]) -> None:
-        """Asks the consumers until each has written the attempts that it had recorded at its first answer."""
+        """Polls the consumers until each has written the attempts that it had recorded at its first answer, for at
+        most ``RECORDER_TIMEOUT``. Notes in ``Erasure.left`` if one does not answer or does not catch up."""
         deadline = time.monotonic() + RECORDER_TIMEOUT
         reports = self._broker.reports(consumers, ANSWER_TIMEOUT)
         if not complete(reports, {queue: number for queue, number in consumers.items() if number}):

@@ -136,8 +136,8 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
 def count_flows(
     broker: Broker, queues: Sequence[str], states: Sequence[StateName] = UNFINISHED_FLOW_STATES
 ) -> dict[str, dict[StateName, int]]:
-    """Counts the flows of these queues in these states, omitting queues without any. Like the functions below, raises
-    Unsupported if flows cannot run on this broker."""
+    """Returns the number of flows in these states, by queue and state, omitting queues without any. Like the
+    functions below, raises Unsupported if flows cannot run on this broker."""
     chosen = [state for state, name in STATES.items() if name in states]
     found = results.counts(results_of(broker, "").table, queues, chosen)
     return {
@@ -156,7 +156,7 @@ def flow_queue_of_signals(queue: str) -> str:
 
 
 def timed_flow(queue: str, message: Message) -> str:
-    """Returns the id of the flow whose wait this event ends. Empty if the event is no such timer."""
+    """Returns the flow's id if this event is the timer that ends a flow's wait, and otherwise an empty string."""
     if not flow_queue_of_signals(queue) or not message.id.startswith(TIMER_PREFIX):
         return ""
     try:
@@ -211,7 +211,7 @@ def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
 
 
 def summarize_flow(flow: Flow) -> str:
-    """Describes a flow in a list: ``what``, and whether it is cancelled."""
+    """Returns the text of ``what`` for a list of flows, preceded by a note if the flow is being cancelled."""
     return "; ".join(filter(None, (FLOW_IS_CANCELLING if flow.cancelling else "", what(flow))))
 
 

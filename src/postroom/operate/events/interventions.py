@@ -16,5 +16,5 @@ def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:
 
 
 def retry_failed_events(broker: Broker, queue: str) -> int:
-    """Makes the delayed events due that have failed or that limits have postponed, and returns how many."""
+    """Makes a queue's delayed events due now if they have failed or limits have postponed them. Returns how many."""
     return broker.make_due(queue, lambda message: was_rescheduled(message.headers))

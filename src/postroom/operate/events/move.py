@@ -76,7 +76,8 @@ def move_events(
 
 
 def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
-    """Returns the figures of a queue once it has no consumers. Raises PostroomError if they stay."""
+    """Waits up to ``JUST_ENDED`` seconds until the queue has no consumers, and returns its figures. ``figures`` are
+    the latest known ones. Raises PostroomError if consumers remain."""
     until = time.monotonic() + JUST_ENDED
     while figures.consumers and time.monotonic() < until:
         time.sleep(0.1)
@@ -87,7 +88,8 @@ def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
 
 
 def _move_results(old: Broker, new: Broker, queue: str) -> int:
-    """Moves a queue's results, and returns for how many events. They go first, or a flow would start over."""
+    """Copies a queue's results and checkpoints to ``new``, and returns for how many events. Deletes the originals
+    unless they are in the application's database. Call it before moving the events, or a flow would start over."""
     if old.results is None and (new.results is None or not kept_for(queue)):
         return 0  # they stay in the application's database, or it may have no table for them
     stored = results_beside(old, queue)

@@ -67,7 +67,8 @@ def _silent(source: Source) -> OutboxState:
 
 
 def read_outbox(source: Source) -> OutboxState | None:
-    """Reads one outbox on the calling thread. Returns None for one that ``read_outboxes`` leaves out."""
+    """Returns the state of one outbox, read on the calling thread; an OutboxError becomes its ``error``. Returns None
+    for a read-only database, and for an unused outbox that has no events or no tables."""
     try:
         with closing(source.open()) as database:
             if not database.writable():

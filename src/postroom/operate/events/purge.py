@@ -7,7 +7,8 @@ from postroom.extensions.results.states import FlowState
 
 
 def cancel_waiting_event(broker: Broker, queue: str, event_id: str) -> bool | None:
-    """Cancels an event as ``Broker.cancel`` does, and also a waiting flow, which has no event."""
+    """Cancels an event that is not running, or a flow that has begun, even one that waits without an event. Returns
+    False if it runs, has ended or does not exist, and None if the broker cannot tell whether it was there."""
     return cancelling.cancel(broker, queue, event_id, False, lambda: broker.cancel(queue, event_id, False))
 
 
@@ -19,7 +20,7 @@ def purge_queue(broker: Broker, queue: str) -> int:
 
 
 def purge_dead_letters(broker: Broker, queue: str) -> int:
-    """Deletes the dead letters, and returns how many."""
+    """Deletes the queue's dead letters and the stored state of its dead flows. Returns the number of letters."""
     deleted = broker.purge_dead(queue)
     stored = results_beside(broker, queue)
     if stored is not None:

@@ -156,7 +156,8 @@ def search_events(
 
 
 def outbox_gaps(queue: str = "") -> list[str]:
-    """Returns a sentence for each outbox that holds events of this queue, or of any, or that cannot be read."""
+    """Returns a sentence for each outbox that cannot be read or that holds events of ``queue``, by default of any
+    queue."""
     gaps = []
     for outbox in read_outboxes():
         waiting = sum(each.depth for name, each in outbox.waiting.items() if queue in ("", name))
@@ -168,7 +169,8 @@ def outbox_gaps(queue: str = "") -> list[str]:
 
 
 def _place(hit: SearchHit) -> tuple[int, float]:
-    """Sorts by state. Waiting events are in the order in which they run, and ended ones newest first."""
+    """Returns a hit's sort key: its state, then its time. Dead and finished events sort newest first, and the others
+    oldest first."""
     order = (EventState.DEAD, EventState.RUNNING, "flow", EventState.READY, EventState.DELAYED, "finished").index(
         hit.state
     )
@@ -199,7 +201,8 @@ class _Search:
         self._live: set[tuple[str, str]] = set()  # the listed events and flows that have not ended
 
     def flows(self, queues: list[str]) -> None:
-        """Finds the flows whose id, payload or checkpoints match. They get up to a third of the time."""
+        """Collects in ``_flows`` the flows whose id, payload or checkpoints match, without adding hits yet. Takes up
+        to a third of the remaining time, and notes a gap for a queue that cannot be read."""
         until = time.monotonic() + (self._until - time.monotonic()) / 3
         for queue in queues:
             try:
@@ -239,7 +242,8 @@ class _Search:
                 self._add(hit)
 
     def queues(self) -> None:
-        """Reads the small places first, so that a large one takes only the time that is left."""
+        """Adds the hits among the ready, delayed, running and dead events, and a gap for whatever is not read. The
+        smallest sets of events are read first, so that a large one takes only the time that is left."""
         wanted, places, consumers = self._query.states, [], {}
         delayed = 0 if self._broker.counts_exactly or EventState.DELAYED not in wanted else self._broker.delayed()
         if not self._broker.shows_events and len(wanted) > 2 and (self._query.parent or self._is_list):
@@ -265,7 +269,7 @@ class _Search:
         self._in_hand(held, consumers)
 
     def _sizes(self, figures: Figures, all_delayed: int) -> dict[EventState, int]:
-        """Returns how many events each wanted place of a queue has. Events in hand are read with the ready ones.
+        """Returns how many events a queue has in each state that must be browsed. Events in hand count as ready.
         ``all_delayed`` stands in for the delayed events on RabbitMQ, which counts only those of all queues."""
         wanted, sizes = self._query.states, {}
         in_hand = (figures.in_hand or 0) if self._broker.shows_events else 0
@@ -282,7 +286,9 @@ class _Search:
     def _browse(
         self, queue: str, state: EventState, size: int, places: int, held: dict[tuple[str, str], SearchHit]
     ) -> None:
-        """Searches one place, which has about ``size`` events. ``places`` of them share the remaining time."""
+        """Adds the hits among a queue's roughly ``size`` events in one state, and notes if it stops early. Matching
+        events in hand go into ``held`` instead. ``places`` is how many such scans, including this one, share the
+        remaining time."""
         now, read, wanted = time.monotonic(), 0, state in self._query.states
         until, ended = now + (self._until - now) / places, ""
         matches = partial(self._matches, queue, self._query.readable(queue))
@@ -324,7 +330,9 @@ class _Search:
             )
 
     def _in_hand(self, held: dict[tuple[str, str], SearchHit], consumers: dict[str, int]) -> None:
-        """Asks the consumers which of the events in hand run. The others are prefetched, and count as ready."""
+        """Adds the events in ``held`` as hits, after asking the consumers which of them run; the others are
+        prefetched, and count as ready. If the broker does not show events in hand, the consumers' running events are
+        matched by id and name. ``consumers`` has their number for each queue."""
         sees = self._broker.shows_events
         if not (held or (not sees and EventState.RUNNING in self._query.states)):
             return
@@ -355,8 +363,9 @@ class _Search:
             )
 
     def finished(self, of_flows: list[str]) -> None:
-        """Finds attempts by the history's indexes, and by reading its latest records. ``of_flows`` are the queues
-        whose worker is a flow."""
+        """Adds the matching attempts in the history as hits, newest first, and the history's gaps. If several states
+        are searched, an event that is already listed is added again only for its latest success. ``of_flows`` are the
+        queues whose worker is a flow."""
         query = self._query
         try:
             if query.text:
@@ -392,7 +401,8 @@ class _Search:
                 succeeded.add(key)
 
     def _attempts(self, **filters: Any) -> list[RecordedAttempt]:
-        """Calls ``HistoryStore.find`` with the query's filters and these. A buried attempt has failed too."""
+        """Returns the attempts that ``HistoryStore.find`` has for the query's filters, newest first. ``filters``
+        override those of the query. The outcome ``failed`` includes buried attempts."""
         query = self._query
         filters = {
             "queues": [query.queue] if query.queue else None,
@@ -407,7 +417,8 @@ class _Search:
         return sorted(found, key=lambda each: each.cursor, reverse=True)[: filters["limit"]]
 
     def _without_index(self) -> list[RecordedAttempt]:
-        """Reads the history backwards, until it has enough attempts or the time is up."""
+        """Returns the attempts with the query's name and release, by reading the history backwards until it has more
+        than the limit or the time is up."""
         found: list[RecordedAttempt] = []
         before = self._query.before or None
         while len(page := self._attempts(before=before, limit=RECENT)):
@@ -522,7 +533,8 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
 
 
 def history_gaps(broker: Broker, queues: list[str] | None, since: float | None) -> list[str]:
-    """Returns a sentence for each time after ``since`` that the history lacks."""
+    """Returns sentences about the periods after ``since`` that the history lacks for these queues, or for any: the
+    first period, the latest ``MAX_GAPS``, and the number of the others."""
     gaps = sorted(store_of(broker).gaps(queues, since or 0.0), key=lambda gap: gap.since)
     sentences = []
     for gap in gaps[:1] + gaps[1:][-MAX_GAPS:]:
@@ -542,7 +554,7 @@ def _listed(queues: list[str]) -> str:
 
 
 def flow_mark(kept: Kept) -> bytes:
-    """Returns the fingerprint of a flow that can be cancelled, and otherwise nothing."""
+    """Returns the fingerprint of a flow that can be cancelled, or empty bytes if it has ended or is dead."""
     if not kept.is_unfinished_flow or kept.row.state == FlowState.DEAD:
         return b""
     started = kept.message

@@ -60,7 +60,8 @@ class EventStory(Struct):
 
 
 def event_story(broker: Broker, queue: str, event: str, seconds: float) -> EventStory:
-    """Looks for an event for about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
+    """Returns what the queue, the history and the results know about the event with this whole id, including the
+    events that it has published. Takes about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
     its = EventStory(queue, event)
     if not event or not may_be_id(queue, event) or queue == CELERY_RESULTS or is_stream(queue):
         return its
@@ -112,7 +113,8 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
 
 
 def _discarded(its: EventStory, row: Row) -> list[SearchHit]:
-    """Returns the end of an event that its row says was discarded, unless its latest attempt says that or more."""
+    """Returns a ``dropped`` hit for an event whose row says that it was discarded. Returns no hit if its latest
+    attempt was dropped too, or started later."""
     hit = SearchHit(its.queue, its.id, "finished", row.at, error=why_discarded(row), detail="dropped")
     for last in its.attempts[-1:]:
         if last.started > row.at or last.outcome == "dropped":
@@ -137,8 +139,8 @@ def _without_queue(broker: Broker, event: str) -> EventStory:
 
 
 def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
-    """Returns the queue and the whole id of the event whose id is this text, or else begins with it. ``queue`` may be
-    empty. Raises PostroomError if there are several."""
+    """Returns the queue and the whole id of the event whose id is this text, or else begins with it; None if there is
+    none. An empty ``queue`` searches all. Raises PostroomError if there are several."""
     hits = search_events(
         broker, SearchQuery(beginning, queue, readable=lambda _: False, any_prefix=True), 50, seconds
     ).hits
@@ -153,8 +155,9 @@ def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple
 
 
 def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, str]]:
-    """Yields the queue and id of each kept result of this event, or of the reason why it was discarded. Both may
-    outlast the attempts in the history, and an event that was cancelled may have none."""
+    """Yields ``(queue, event)`` for each of these queues that keeps the event's result, or why it was discarded. Both
+    may outlast its attempts in the history, and a cancelled event may have none. Stops silently at a
+    PostroomError."""
     with suppress(PostroomError):
         for queue in queues:
             stored = results_beside(broker, queue) if may_be_id(queue, event) else None
@@ -163,7 +166,8 @@ def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, 
 
 
 def _beyond_the_search(broker: Broker, queue: str, event: str) -> list[SearchHit]:
-    """Asks the broker for an event in a queue that is too long to read. The payload of a ready one stays unknown."""
+    """Looks an event up by its id, for a queue that is too long to search, and returns its hit or an empty list. The
+    payload of a ready event stays unknown."""
     found = broker.find(queue, event)
     if found is None:
         return []

@@ -47,7 +47,8 @@ class Checker:
         self._started = 0.0
 
     def check(self) -> Findings:
-        """Returns the problems. If the process fails, that is the only problem."""
+        """Returns the findings of the child process, which it starts or renews as needed. If that process fails or
+        times out, closes it and returns the failure as the only problem."""
         if time.monotonic() - self._started > MAX_AGE:
             self.close()
         try:

@@ -99,7 +99,8 @@ class Comparison(Struct):
     resolved: dict[str, Incident] = {}
 
     def delivered(self) -> dict[str, Incident]:
-        """Returns the incidents after people have been told. Until then, each check finds the same alerts due."""
+        """Returns the incidents to keep once the alerts are delivered: alerted ones are marked as told, and resolved
+        ones are reset. Until these are kept, each check finds the same alerts due."""
         incidents = dict(self.incidents)
         for alert in self.alerts:
             problem, before = alert.problem, incidents[alert.problem.key]
@@ -118,7 +119,8 @@ class Comparison(Struct):
 
 
 def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: float) -> Comparison:
-    """Compares the problems that a check has found with the incidents of the previous check."""
+    """Compares a check's problems with the ``known`` incidents of the previous check. Returns the updated incidents,
+    the alerts that are due, and the incidents that are now resolved."""
     if any(problem.state in NOTHING_KNOWN for problem in problems):
         problems = [problem for problem in problems if problem.state in INDEPENDENT]
     result = Comparison()

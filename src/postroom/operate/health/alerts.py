@@ -163,7 +163,8 @@ class Watcher:
         return self._newest.leader in ("", self._name) or age > LEASE
 
     def _take_over(self) -> None:
-        """Becomes the leader, and passes on what this consumer has told people on its own."""
+        """Becomes the leader by appending a record. The record merges this consumer's incidents with the stored ones
+        that were already alerted, so that no alert is repeated."""
         stored = {key: each for key, each in self._newest.open.items() if each.told}
         self._incidents = stored | {
             key: each for key, each in self._incidents.items() if each.told or key not in stored
@@ -180,7 +181,8 @@ class Watcher:
         )
 
     def _continues_alone(self) -> bool:
-        """Returns whether this consumer sends alerts although it cannot agree with the others."""
+        """Returns whether this consumer sends alerts while the stream cannot be used. The leader does; another
+        consumer must be drawn by lot and get its host's lock. Either tries to acquire that lock here."""
         if self._leads:
             self._host_lock.acquire()
             return True
@@ -189,7 +191,8 @@ class Watcher:
         return self._failures > 1 and self._ticket < chance and self._host_lock.acquire()
 
     def _report(self, findings: Findings) -> None:
-        """Updates the incidents, and sends the alerts that are due."""
+        """Updates the incidents, and sends the alerts that are due. If sending fails, logs that, and they stay
+        due."""
         if self._stopped.is_set():
             return
         self._dashboard_url = findings.dashboard_url or self._dashboard_url

@@ -71,7 +71,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
 
 
 def how_long(running: Running) -> str:
-    """Which event runs, and for how long."""
+    """Returns a phrase with a running event's id, its run time and its time limit."""
     limit = "without a time limit" if running.limit is None else f"of its {running.limit:,g} s"
     return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
 

@@ -146,7 +146,8 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
 
 
 def _left_behind(current: Settings) -> Iterator[Finding]:
-    """Looks for events in a former broker: another SQLite file of Postroom in the application's folder."""
+    """Yields a warning for each other SQLite file of Postroom in the application's folder that has events or dead
+    letters, and no consumer. It is probably a former broker."""
     from postroom.brokers.sqlite.diagnose import files_in
 
     for file in files_in(Path(current.base_dir)):
@@ -228,12 +229,15 @@ def queues(broker: Broker) -> Iterator[Finding]:
 
 
 def _is_reported(found: Problem) -> bool:
-    """Returns whether an earlier finding has said it. With the management API, the broker has named all policies."""
+    """Returns whether an earlier finding covers this problem: that of an outbox, or a harmful policy if the
+    management API is set, because the broker's diagnosis has then named all policies."""
     return found.state in OF_OUTBOXES or (found.state is CheckState.HARMFUL_POLICY and bool(settings().management))
 
 
 def _finding(found: Problem, state: ListedQueue | None) -> Finding:
-    """``state`` is that of the queue which is the problem's subject."""
+    """Converts a problem into a finding: a problem if it is critical or the queue has no figures, otherwise a
+    warning. A missing queue or consumer while nothing waits, or another application's queue, is only a warning too.
+    ``state`` is that of the problem's queue, or None if its subject is no listed queue."""
     is_grave = found.level is Level.CRITICAL or found.state is CheckState.NO_FIGURES
     if state is None:
         about = "consumers" if found.subject == ALL_CONSUMERS else found.subject
@@ -267,7 +271,8 @@ def _declared(state: ListedQueue) -> Iterator[Finding]:
 
 
 def _without_problem(state: ListedQueue) -> Iterator[Finding]:
-    """Yields the findings about a queue that is not in the list of problems, as one without a worker."""
+    """Yields the findings about a queue that has no entry in the list of problems, such as one without a worker: a
+    read error, a pause, dead letters, another project's consumer, or else that it is OK."""
     about, figures = f"queue {state.queue}", state.figures
     if state.error is not None:
         yield Finding.problem(about, state.error)

@@ -41,7 +41,7 @@ class QueueFigures(Struct, frozen=True):
 
 
 def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
-    """The figures of these queues, or of all, by name. If a consumer does not answer, this takes 2 seconds.
+    """Returns the figures of these queues, or of all, by name. If a consumer does not answer, this takes 2 seconds.
     It imports the application's workers and Celery's tasks if only they can say which queues there are.
 
     Raises BrokerError if the broker does not answer, UnknownQueue, and PostroomError on a running event loop, and if

@@ -81,10 +81,11 @@ def list_queues(
     flows: bool = False,
 ) -> QueueListing:
     """Returns the state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in
-    the outboxes. ``age``: as for ``Broker.all_figures``. ``everyone``: as for ``Broker.reports``. ``flows``: whether
-    to count the flows that wait.
+    the outboxes. ``age``: how many seconds old the figures may be. ``everyone``: whether to wait for stopping
+    consumers too, as in ``Broker.reports``. ``flows``: whether to count the flows that wait.
 
-    Raises BrokerError if nothing waits there either, UnknownQueue, and PostroomError if no queue is known."""
+    Raises BrokerError if nothing waits in the outboxes either, UnknownQueue, and PostroomError if no queue is
+    known."""
     waits = waiting_by_queue(outboxes)
     try:
         listed = _of_broker(broker, queues, waits, age, everyone)
@@ -120,8 +121,8 @@ def _of_broker(
 
 
 def with_flows(broker: Broker, listed: QueueListing) -> QueueListing:
-    """Adds how many flows of each queue wait for their steps, or for a notification. They have no event, so they are
-    in no other number of the queue. If they cannot be counted, that is logged."""
+    """Sets ``waiting_flows`` of each queue in ``listed``, and returns ``listed``. Flows that wait for their steps or
+    a notification have no event, so they are in no other number. If they cannot be counted, that is only logged."""
     if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
         return listed  # the application's database may have no table for them
     try:
@@ -183,8 +184,8 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerRepor
 
 
 def _with_fewer_postponed(report: WorkerReport, share: float) -> WorkerReport:
-    """Keeps only this share of a report's postponed events. A consumer counts them until they are due, even if
-    somebody has cancelled, purged or retried them meanwhile."""
+    """Returns the report with its number of postponed events multiplied by ``share``. A consumer counts them until
+    they are due, even if somebody has cancelled, purged or retried them meanwhile."""
     if (limited := report.limited) is None:
         return report
     left = round(limited.put_off * share)

@@ -123,15 +123,15 @@ class MetricsReader:
             pass
 
     def today(self) -> dict[str, Counts]:
-        """The numbers of each queue since midnight UTC. Until the next midnight they only grow, and they are the same
-        for every reader. Each consumer adds its own once a minute."""
+        """Returns the counts of each queue since midnight UTC. Until the next midnight they only grow, and they are
+        the same for every reader. Each consumer adds its own once a minute."""
         with self._lock:
             yesterday, today = self._numbers.summary.days.latest()
             # Queues that were only used on the day before have zeros.
             return {queue: copy(today.get(queue, Counts())) for queue in [*yesterday, *today]}
 
     def today_by_name(self) -> dict[str, dict[str, AttemptCounts]]:
-        """The numbers of ``today`` for the events that have a name, by queue and name."""
+        """Returns the counts since midnight UTC of the events that have a name, by queue and name."""
         with self._lock:
             (today,) = self._numbers.summary.named.latest()
             return {
@@ -226,7 +226,9 @@ class _Numbers:
                     outcomes_of(self.named.at(published)[queue], name).add_outcomes(outcomes)
 
     def _release(self, queue: str, record: MetricsRecord) -> Release:
-        """Returns the entry to which a record belongs. During a deploy, the records of two releases alternate."""
+        """Returns the queue's ``Release`` to which a record belongs, and advances its ``latest``. Appends a new one
+        for an unknown release or a rollback. During a deploy, the records of two releases alternate, which is no
+        rollback."""
         known = self.releases[queue]
         for each in reversed(known):
             if each.name == record.release and (each is known[-1] or record.at < each.latest + ROLLBACK_AFTER):
@@ -258,7 +260,8 @@ class _Followed:
                 await asyncio.sleep(RETRY_INTERVAL)
 
     async def _follow(self) -> None:
-        """Reads the stream into a new summary. Raises BrokerError, also if the stream was replaced."""
+        """Reads the stream's last day into a new summary, makes that the current one when it has caught up, and keeps
+        adding new records. Never returns: raises BrokerError, also if the stream was replaced."""
         summary = _Numbers()
         # The thread must not outlive these calls. Under gevent it is a greenlet of this loop's thread, and
         # Python 3.13 crashes at its exit, when the main thread joins it.

@@ -28,8 +28,8 @@ Samples = Iterable[tuple[Mapping[str, str], float | None]]
 
 
 def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
-    """Returns all numbers. While the broker is away, only the problems, the outboxes and live connections. Raises
-    PostroomError if no queue is known."""
+    """Returns all metrics in Prometheus's text format. While the broker is unavailable, only ``broker_up``, the
+    problems, the outboxes and live connections. Raises PostroomError if no queue is known."""
     outboxes = read_outboxes()
     try:
         listed = list_queues(broker, [], outboxes, flows=True)

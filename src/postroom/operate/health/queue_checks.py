@@ -44,12 +44,14 @@ def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: Bounds
 
 
 def _about(queues: list[str], problems: list[Problem]) -> list[Problem]:
-    """Leaves out the problems of other queues, if any queue is named."""
+    """Returns the problems of these queues and those that concern no queue, or all problems if ``queues`` is
+    empty."""
     return [each for each in problems if not queues or each.queue in ("", *queues)]
 
 
 def _add_problems(outcome: CheckResult, found: list[Problem], further: set[CheckState]) -> None:
-    """Gives a check's statuses the causes that the list of problems knows, and adds the ``further`` states."""
+    """Adds to ``outcome`` the causes that ``found`` knows for its statuses, and the problems in the ``further``
+    states. An added problem replaces its subject's OK status, and an old pause replaces the plain pause."""
     sentences = {(each.subject, each.state): each.sentence() for each in found}
     added = [each for each in found if each.state in further]
     replaced = {(each.subject, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}

@@ -96,8 +96,9 @@ def level_without_worker(state: ListedQueue) -> Level:
 
 
 def of_queues(what: str, broker: Broker, queues: list[str], listed: QueueListing, bounds_of: BoundsOf) -> CheckResult:
-    """Checks what ``read`` has returned for ``queues``. ``what``: ``consumers``, ``queues`` or ``worker``. Raises
-    BrokerError."""
+    """Runs the check ``what`` (``consumers``, ``queues`` or ``worker``) on ``listed``, which ``read`` has returned
+    for ``queues``. Returns each queue's statuses and measures, with a warning for each missing queue whose events are
+    due. Raises BrokerError."""
     outcome, assigned = CheckResult([], []), registry.assignments()
     for state in with_flows(broker, listed).queues:
         bounds = bounds_of(state.queue)
@@ -133,7 +134,8 @@ JUDGES: Final[dict[str, Sequence[Judge]]] = {
 
 
 def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Problem]:
-    """Returns a queue's status from the first judge, and from each further judge that finds a problem."""
+    """Returns a queue's status from the first judge, and from each further judge that finds a problem. A queue that
+    cannot be read or does not exist gets one status that says so."""
     if state.error is not None:
         return [Problem(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
     if state.figures is None:
@@ -185,7 +187,7 @@ def declared_bounds(queue: str) -> Bounds:
 
 def check_outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
     """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs. ``late``
-    is like ``OUTBOX_BOUNDS``. Raises PostroomError if there is no outbox."""
+    has the seconds of waiting for a warning, and for critical. Raises PostroomError if there is no outbox."""
     places = sources()
     if not places:
         raise PostroomError(

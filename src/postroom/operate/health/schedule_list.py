@@ -13,7 +13,8 @@ from postroom.errors import PostroomError, did_you_mean
 
 
 def list_schedules(broker: Broker) -> list[PlannedSchedule]:
-    """All schedules of the application. Raises BrokerError, and PostroomError if the database cannot be read."""
+    """Returns the schedules in the code and those of extensions, each with its latest and its next time. Raises
+    BrokerError, and PostroomError if the database cannot be read."""
     now = datetime.now(UTC)
     plans = []
     for name, assignment in registry.assignments().items():
@@ -25,8 +26,9 @@ def list_schedules(broker: Broker) -> list[PlannedSchedule]:
 
 
 def run_schedule_now(name: str, stored_only: bool = False) -> str:
-    """Publishes an extra event of a schedule now, and returns its id. ``name``: that of the queue, or of a schedule
-    in the database, which ``stored_only`` asks for if both have this name. Raises PostroomError if there is none."""
+    """Publishes an extra event of a schedule now, and returns its id. ``name`` is that of a queue with a schedule, or
+    else of a schedule in the database; ``stored_only`` allows only the latter. Raises PostroomError if there is
+    none."""
     periodic = [queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None]
     if name in periodic and not stored_only:
         return queue_json_publish(name, Tick(datetime.now(UTC)))

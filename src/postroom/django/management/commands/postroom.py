@@ -27,7 +27,8 @@ class Command(BaseCommand):
         parser.add_argument("words", nargs=argparse.REMAINDER, metavar="…", help="the verb's own arguments")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
+        """Runs the verb with this project as its application; ``process_queue`` and ``run`` replace this process.
+        Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
         name, words = options["verb"].replace("-", "_"), _without_options_of_django(options["words"])
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)

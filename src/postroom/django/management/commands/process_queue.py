@@ -36,7 +36,7 @@ class Command(BaseCommand):
 
 
 def _words(name: str, value: Any) -> Iterator[str]:
-    """Yields an option as the user typed it."""
+    """Yields the command-line words for a parsed option: one for each item of a list, and none for None or False."""
     flag = f"--{name if name in _OF_ZULIP else name.replace('_', '-')}"
     if value is True:
         yield flag

@@ -24,7 +24,8 @@ class Command(BaseCommand):
         purge_queue.add_arguments(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Raises CommandError, and SystemExit if the status is not 0."""
+        """Runs ``postroom purge_queue`` for this project. Raises its errors as CommandError, and SystemExit if its
+        status is not 0."""
         with within(options):
             try:
                 status = purge_queue.run(Namespace(app=DJANGO, **options))

@@ -122,7 +122,9 @@ class ProblemFinder:
         return "; ".join(gaps)
 
     def _complete(self, listed: QueueListing) -> dict[str, ListedQueue]:
-        """Returns the queues to check. If one has no consumer, it asks those that cannot start, which say why."""
+        """Returns the states of the queues to check, by name: those with a worker, or all if the application has
+        none. For a queue without a consumer, it also gets the reports of consumers that cannot start, which say
+        why."""
         assigned = registry.assignments()
         states = {
             state.queue: state
@@ -139,7 +141,9 @@ class ProblemFinder:
     def _of_queue(
         self, state: ListedQueue, silenced: bool, pause: AuditEntry | None, others: Sequence[Problem]
     ) -> list[Problem]:
-        """Returns a queue's problems with their causes, except what ``others`` already say."""
+        """Returns a queue's problems with their causes. Its failures are left out if ``others`` has its schedule as
+        broken. ``silenced`` says that no consumer can be asked, and ``pause`` is the audit entry of the queue's
+        pause."""
         queue, minutes, found = state.queue, self._past.minutes(state.queue), []
         is_broken = any(each.subject == queue and each.state is CheckState.SCHEDULE_BROKEN for each in others)
         checked = queues.of_checks(state, self._bounds_of(queue), silenced)
@@ -177,7 +181,8 @@ class _Cached(Generic[T]):
 
 @contextmanager
 def _reading(source: str, found: list[Problem]) -> Iterator[None]:
-    """Adds a problem to ``found`` if the block fails, so that a source that cannot be read never looks healthy."""
+    """Turns a PostroomError in the block into a ``CANNOT_CHECK`` problem about ``source`` in ``found``, so that a
+    source that cannot be read never looks healthy."""
     try:
         yield
     except PostroomError as error:

@@ -23,7 +23,8 @@ MAX_READ: Final = 2000
 
 
 def waiting_too_long(broker: Broker, queues: Sequence[str]) -> list[Problem]:
-    """Raises PostroomError."""
+    """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
+    Raises PostroomError."""
     with_flows = [queue for queue in queues if has_flow(queue) or queue + SIGNALS_SUFFIX in queues]
     tables = {queue: results_beside(broker, queue) for queue in with_flows}
     return [problem for queue, stored in tables.items() if stored for problem in _of_queue(queue, stored)]

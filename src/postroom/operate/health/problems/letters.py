@@ -68,7 +68,7 @@ class Letters:
         return with_errors(structs.replace(problem, what=what, since=summary.first), summary.errors)
 
     def keep_only(self, queues: set[str]) -> None:
-        """Forgets the letters of all other queues."""
+        """Drops the cached summaries of dead letters, except those of these queues."""
         self._summaries = {queue: summary for queue, summary in self._summaries.items() if queue in queues}
 
     def _summary(self, queue: str, count: int) -> _Summary:

@@ -45,7 +45,7 @@ class Past:
         return [each for each in self._cut_offs if each.queue == queue]
 
     def update(self) -> None:
-        """Raises BrokerError."""
+        """Reads the new entries of the stream, and discards what is older than ``PERIOD``. Raises BrokerError."""
         newest, begin = self._broker.newest(METRICS), time.time() - PERIOD
         if newest.offset != self._offset and newest.message.published > begin + 60:
             if self._offset is not None and newest.offset < self._offset:  # the stream was replaced

@@ -76,7 +76,8 @@ def failing_often(state: ListedQueue) -> Iterator[Problem]:
 
 
 def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -> Problem:
-    """Adds who has paused the queue and why, and turns the problem into an old pause if it is one."""
+    """Returns the problem of a paused queue with who has paused it and why, if the audit entry ``pause`` is known.
+    Its state becomes ``OLD_PAUSE`` if the pause may have been forgotten."""
     assert state.figures is not None
     age = None if pause is None else time.time() - pause.at
     if pause is not None:
@@ -90,7 +91,8 @@ def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -
 
 
 def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
-    """Adds its cause to a backlog. Raises BrokerError."""
+    """Returns a backlog's problem with its causes, such as a flooding key, slower events, fewer consumers or more
+    arrivals, and a remedy to match. ``minutes`` is the queue's recent past. Raises BrokerError."""
     assert state.figures is not None
     reports = [report for report in state.reports if not report.stopping]
     keys = [report.busiest for report in reports if report.busiest]
@@ -169,7 +171,8 @@ def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator
 
 
 def growing_memory(states: Sequence[ListedQueue]) -> Iterator[Problem]:
-    """Yields one problem for the executors that serve the same queues, about the one that grows fastest."""
+    """Yields a problem for executors whose memory keeps growing: one for each set of queues that they serve, about
+    the executor that grows fastest."""
     served: dict[tuple[str, int], tuple[WorkerReport, ExecutorReport, list[str]]] = {}
     for report in (report for state in states for report in state.reports):
         for process in report.processes:

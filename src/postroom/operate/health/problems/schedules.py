@@ -35,7 +35,8 @@ class Schedules(Struct, frozen=True):
 
 
 def read(broker: Broker) -> Schedules:
-    """Raises PostroomError."""
+    """Returns when each schedule in the code is next due according to its stream, and the schedules of extensions.
+    Raises PostroomError."""
     at, due = datetime.now(UTC), {}
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None:

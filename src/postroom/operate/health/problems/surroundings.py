@@ -30,8 +30,8 @@ OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLO
 
 
 def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> list[Problem]:
-    """Returns the problems of the disks, the databases and the live server. It leaves out a broker or a database that
-    cannot be reached, because other detectors report that."""
+    """Returns the broker's hazards and the problems of the consumers' disks, the databases and the live server. It
+    leaves out a broker or a database that cannot be reached, because other detectors report that."""
     hazards: list[Problem] = []
     live: list[Problem] = []
     with suppress(BrokerError):
@@ -57,7 +57,8 @@ def _distinct(hazards: Iterable[Problem]) -> list[Problem]:
 
 
 def _of_databases() -> Iterator[Problem]:
-    """Yields the open transactions in those databases of the application that are not the broker."""
+    """Yields problems for transactions left open in the application's PostgreSQL databases that are not the broker.
+    Skips a database that fails or does not answer in time."""
     deadline = time.monotonic() + DATABASE_TIMEOUT
     for answer in [in_background(partial(_open_transactions, source)) for source in sources() if source.used]:
         with suppress(OutboxError, TimeoutError):
