@@ -154,7 +154,8 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
 
 @checks.register
 def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Reports Django settings such as POSTROOM_BROKER, which work only as environment variables."""
+    """Reports Django settings such as POSTROOM_BROKER, which work only as environment variables, unless
+    ``POSTROOM`` has that key too."""
     given = getattr(django_settings, "POSTROOM", {})
     return [
         Warning(

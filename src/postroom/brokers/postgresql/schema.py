@@ -1,8 +1,8 @@
 """The tables, and their upgrades. They have a schema of their own: ``postroom``, or ``postroom_NAMESPACE``.
 
 An event is one row of ``events`` from publish until it is done, and no claim updates that row. A queue that marks
-rows as taken writes each of them again, and while any session keeps a transaction open, its claims read past all that it
-has marked since. Here a claim writes one row for many events:
+rows as taken writes each of them again, and while any session keeps a transaction open, its claims read past all that
+it has marked since. Here a claim writes one row for many events:
 
 - ``claims``: numbers of events that a session holds. Those without a holder are claimed again, before all others, in
   the order of ``place``.

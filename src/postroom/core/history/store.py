@@ -211,7 +211,8 @@ class HistoryStore:
     def _unpacked(
         self, ids: Sequence[int], hint: str | None = None
     ) -> Iterator[tuple[int, list[RecordedAttempt] | None]]:
-        """Yields each segment's id with its attempts, or with None if the segment no longer exists."""
+        """Yields each segment's id with its attempts, or with None if the segment no longer exists. Attempts that do
+        not contain the text ``hint`` may be left out."""
         for start in range(0, len(ids), 25):
             bodies = self._tables.bodies(page := ids[start : start + 25])
             for id in page:

@@ -39,7 +39,7 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         elif retried := request.POST.get("retry"):
             if retry_delayed_event(broker, queue, retried):
                 record(request, "retry", queue, f"made {safe(retried)} of {queue} due")
-        elif cancel_waiting_event(broker, queue, event):
+        elif cancel_waiting_event(broker, queue, event) is not False:  # None: it will be dropped on delivery
             record(request, "cancel", queue, f"cancelled {safe(event)} of {queue}")
         watch().forget(queue)
         return redirect("postroom:waiting", queue)

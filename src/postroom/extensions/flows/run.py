@@ -211,7 +211,7 @@ class AsyncRun(_Operations):
     @overload
     async def step(self, function: Queue[R], payload: R, /) -> Any: ...
     async def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """See ``Run.step``."""
+        """Runs a step and checkpoints its result, as ``Run.step`` does."""
         if isinstance(function, Queue):
             return (await self.each(function, self._payload(function, args, kwargs)))[0]
         return await self._inline(function, args, kwargs, once=False)
@@ -324,25 +324,25 @@ class AsyncRun(_Operations):
     async def each(
         self, function: Any, items: Iterable[Any], /, *, once: bool = False, return_exceptions: bool = False
     ) -> list[Any]:
-        """See ``Run.each``."""
+        """Runs a step for each item in parallel, as ``Run.each`` does."""
         return await self._blocking(self._each, function, steps.listed(items), once, return_exceptions)
 
     async def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
-        """See ``Run.all``."""
+        """Runs several steps in parallel, as ``Run.all`` does."""
         return await self._blocking(self._all, calls, once, return_exceptions)
 
     async def sleep(self, /, seconds: Pause = 0, **parts: float) -> None:
-        """See ``Run.sleep``."""
+        """Suspends the flow for a time, as ``Run.sleep`` does."""
         await self._blocking(self._sleep, seconds, parts)
 
     async def wait_for(self, name: str, timeout: Pause | None = None) -> Any:
-        """See ``Run.wait_for``."""
+        """Waits for a notification, as ``Run.wait_for`` does."""
         return (await self.wait_for_any(name, timeout=timeout))[1]
 
     async def wait_for_any(self, *names: str, timeout: Pause | None = None) -> tuple[str, Any]:
-        """See ``Run.wait_for_any``."""
+        """Waits for the first of several notifications, as ``Run.wait_for_any`` does."""
         return await self._blocking(self._execution.wait, names, timeout)
 
     async def restart(self, payload: Any = None) -> NoReturn:
-        """See ``Run.restart``."""
+        """Starts the flow again with a new payload, as ``Run.restart`` does."""
         await self._blocking(self._execution.restart, payload)

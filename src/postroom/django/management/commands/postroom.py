@@ -46,7 +46,8 @@ class Command(BaseCommand):
 
 
 def _without_options_of_django(words: list[str]) -> list[str]:
-    """Removes Django's own options, such as ``--settings``, which Django has already applied."""
+    """Removes Django's own options, such as ``--settings``, which Django has already applied. A request for help
+    is left unchanged."""
     if "-h" in words or "--help" in words:
         return words  # the help that is wanted is the verb's
     parser = BaseCommand().create_parser("manage.py", "postroom")
