@@ -50,6 +50,7 @@ class Project:
             "[tool.pytest.ini_options]\naddopts = '-q'\nmarkers = ['slow', 'browser']\n"
         )
         (folder / "tests").mkdir()
+        (folder / "tests/borders.py").touch()
         (folder / "constraints.txt").touch()
         (folder / ".venv/.made").touch()
         for versions in ("newest", "lowest"):

@@ -67,7 +67,8 @@ def expected() -> dict[str, list[float]]:
         "a recorded error": of("core.history.recorder", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
         "attempts that a consumer": of("core.history.recorder", "MAX_BUFFERED", "MAX_UNWRITTEN", unit=MB),
         "attempts that are searched": of("operate.events.search", "RECENT"),
-        "events that are searched": of("brokers.base", "MAX_PEEKED") + of("operate.events.search", "MAX_DELAYED"),
+        "events that are searched": of("brokers.interface.inspection", "MAX_PEEKED")
+        + of("operate.events.search", "MAX_DELAYED"),
         "events of one action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search", "MAX_SELECTED"),
         "attempts and published": of("operate.events.story", "MAX_ATTEMPTS", "MAX_CHILDREN"),
         "the audit log": of("extensions.results.results", "MAX_RETENTION", unit=DAY)

@@ -253,12 +253,12 @@ def test_waiting_events_are_shown_and_delayed_ones_cancelled(root: Client, staff
     assert "for ada" in text(root, "/queues/queue/orders/waiting/")
 
 
-@pytest.mark.parametrize(("answer", "is_audited"), [(True, True), (None, True), (False, False)])
-def test_a_cancellation_that_the_broker_only_notes_is_audited(root, postroom, monkeypatch, answer, is_audited):
+@pytest.mark.parametrize(("answer", "known"), [(True, True), (None, True), (False, False)])
+def test_a_cancellation_that_the_broker_only_notes_is_recorded(root, postroom, monkeypatch, caplog, answer, known):
     event = queue_json_publish("orders", "for bob")
     monkeypatch.setattr(broker(), "cancel", lambda *_: answer)
     root.post("/queues/queue/orders/waiting/", {"cancel": event})
-    assert (f"cancelled {event}" in text(root, "/queues/audit/")) == is_audited
+    assert (f"has cancelled {event}" in caplog.text) == known
 
 
 def test_failed_events_run_now(root: Client, staff: Client, postroom: Any) -> None:
