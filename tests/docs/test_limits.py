@@ -78,10 +78,10 @@ def expected() -> dict[str, list[float]]:
         "a mail's attachments": of(f"{mail}.mail", "MAX_ATTACHMENTS"),
         "a mail": of(f"{mail}.accept", "LARGEST") + of(f"{mail}.mime", "MAX_PARTS", "MAX_DEPTH"),
         "replies of one user": of(f"{mail}.workers", "MOST_ANSWERS"),
-        "an envelope": of(f"{errors}.envelope", "LARGEST", unit=MIB)
-        + of(f"{errors}.envelope", "MOST_ITEMS")
-        + of(f"{errors}.envelope", "LARGEST_SKIPPED", unit=MIB),
-        "errors from one address": of(f"{errors}.senders", "MOST_A_MINUTE"),
+        "an envelope": of(f"{errors}.envelope", "MAX_BYTES", unit=MIB)
+        + of(f"{errors}.envelope", "MAX_ITEMS")
+        + of(f"{errors}.envelope", "MAX_SKIPPED_BYTES", unit=MIB),
+        "errors from one address": of(f"{errors}.rate_limit", "MAX_PER_MINUTE"),
     }
 
 
