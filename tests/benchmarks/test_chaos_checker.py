@@ -1172,6 +1172,12 @@ class TestCancelledFlows:
             story.dead("step-of-a-child", crashes=kills)
         assert ("flow_cancel" in story.broken()) == broken
 
+    @pytest.mark.parametrize(("node", "since", "broken"), [(ONE, 2, False), (TWO, 2, True), (ONE, 4.5, True)])
+    def test_a_frozen_consumer_may_start_a_step_after_the_compensation(self, node, since, broken):
+        story = FlowStory(ONCE, ONCE).fault(Harm.STALL, since, 5, [node]).cancel("f", 2, None)
+        story.step(COMPENSATION, 4.4, node=TWO, effect=True).step(0, 5, effect=True)
+        assert ("step_order" in story.broken()) == broken
+
     def test_a_refused_cancellation_changes_nothing(self):
         assert self.begun(False).step(COMPENSATION, 4, effect=True).broken() == ["flow_cancel", "flow_lost"]
 

@@ -14,6 +14,8 @@ LAST_PUBLISHES = 2.0
 """Seconds for which a process that is stopped waits at least for what it is relaying. After that the relay dies."""
 ON_BURIED_WAIT = 10.0
 """Seconds for which a burial waits at most for the application's hook."""
+ANSWER_TIMEOUT = 2.0
+"""Seconds for which a cancellation waits for the answer of the consumer that holds its event."""
 LOSES_CLAIMS = (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE, Harm.REWIND)
 """The harms after which a consumer may go on with an event that the broker has given to another."""
 
@@ -175,6 +177,17 @@ def for_a_late_step(round: Round, runs: list[Run], later: Run, run: Run) -> list
         for fault in round.faults
         if (fault.harm is Harm.REWIND and fault.at < stored_by and runs[0].at < fault.until)
         or (fault.harm in LOSES_CLAIMS and run.node in fault.nodes and fault.at < later.at < run.at < fault.until + 1)
+    ]
+
+
+def for_a_step_after_its_compensation(round: Round, flow: Flow, run: Run) -> list[Fault]:
+    """The freezes during which the consumer of this run could not answer the flow's cancellation, which has then
+    taken the flow over. The consumer started the step before it could notice."""
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm is Harm.STALL and run.node in fault.nodes and fault.until - fault.at >= ANSWER_TIMEOUT
+        if flow.cancel is not None and flow.cancel.at < fault.until and fault.at < run.at < fault.until + 1
     ]
 
 

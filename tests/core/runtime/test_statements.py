@@ -35,6 +35,8 @@ DJANGO = """
 from asgiref.sync import sync_to_async as on_thread
 from django.db import connection, transaction
 
+connection.vendor  # imports the driver now, which on a busy machine would outlast the time limit of the first event
+
 def ask(sql, how="execute"):
     with transaction.atomic(), connection.chunked_cursor() if how == "cursor" else connection.cursor() as cursor:
         if how == "copy":
