@@ -2,11 +2,8 @@
 
 import re
 from functools import cache
-from http import HTTPStatus
 from typing import Final
 
-_STATUS: Final = "|".join(str(each.value) for each in HTTPStatus if each >= 300)
-_PHRASE: Final = "|".join(f"{each.value}:?[ ]{re.escape(each.phrase)}" for each in HTTPStatus if each >= 300)
 _LABEL: Final = r"""
     (?:[a-z]+[_.]){0,3}(?<![a-z])(?<!zip[ _])(?<!postal[ _])(?<!coupon[ _])(?<!promo[ _])(?<!voucher[ _])
     (?<!tracking[ _])(?<!discount[ _])(?<!product[ _])(?<!invite[ _])(?<!verification[ _])(?<!invalid[ ])
@@ -27,9 +24,9 @@ _PART: Final = rf"""(?ix)
       | \b(?:http(?:/[\d.]+)?|smtp)(?:\ error)?[\ :]+\d{{3}}\b
       | \berror\ \#?\d{{1,5}}\b(?!-)
         # An HTTP status without a label: "402 Payment Required", "the bank answered 503".
-      | ['"]?\b(?:{_PHRASE}|[45]\d\d\ (?:client|server)\ error)\b['"]?
+      | ['"]?\b(?:<PHRASE>|[45]\d\d\ (?:client|server)\ error)\b['"]?
       | \b(?:answered|responded|replied|returned|got|received|failed|response)(?:\ with)?(?:\ an?)?[\ :\[]+
-        (?:{_STATUS})\b(?![.,]\d|-|\ (?!from|for|to|on|at|after|while|when|error|response)[a-z])
+        (?:<STATUS>)\b(?![.,]\d|-|\ (?!from|for|to|on|at|after|while|when|error|response)[a-z])
       | \b(?-i:ORA-\d{{5}}|E\d{{3,5}})\b(?!-)
         # The name of something in the code or the schema.
       | \b(?:attribute|argument|column|constraint|property|relation|table|module\ named)\ ['"][a-z_][\w.]*['"]
@@ -77,5 +74,11 @@ def codes_in(message: str) -> list[str]:
 
 @cache
 def _compiled(pattern: str) -> re.Pattern[str]:
-    """Compiles a pattern at its first use. Every process imports this module, and few of them need it."""
-    return re.compile(pattern)
+    """Compiles a pattern at its first use, with HTTP's codes for ``<STATUS>``, and with their phrases too for
+    ``<PHRASE>``. Every process imports this module, and few of them need it."""
+    from http import HTTPStatus
+
+    statuses = [each for each in HTTPStatus if each >= 300]
+    codes = "|".join(str(each.value) for each in statuses)
+    phrases = "|".join(f"{each.value}:?[ ]{re.escape(each.phrase)}" for each in statuses)
+    return re.compile(pattern.replace("<STATUS>", codes).replace("<PHRASE>", phrases))
