@@ -9,16 +9,14 @@ from postroom.base.text.identifiers import without_identifiers
 MAX_LENGTH: Final = 1000
 """The number of characters of an error that are compared."""
 
-_BURIAL: Final = re.compile(r"it failed: |all \d+ attempts failed, the last with ")
-_CLASS: Final = re.compile(
-    r"""
+# The patterns are compiled at their first use, because every process imports this module.
+_BURIAL: Final = r"it failed: |all \d+ attempts failed, the last with "
+_CLASS: Final = r"""(?ix)
     # An exception's class, perhaps with the status that a client for HTTP, SMTP or a database puts first.
       [\w.]*(?:http|status|response|api|smtp)\w*:\ \(?\d{3}\b
     | [\w.]*(?:operational|integrity|programming|internal|database|data)error:\ \(\d{4},
     | [a-z_][\w.]*(?=:\ |$)
-    """,
-    re.VERBOSE | re.IGNORECASE,
-)
+"""
 
 
 @lru_cache(1000)
@@ -27,11 +25,11 @@ def signature(error: str) -> str:
     event: ids, numbers, names, paths and quoted texts. Status codes and error codes stay. Errors with the same
     signature belong to one group."""
     error = raised(error)[:MAX_LENGTH]
-    end = found.end() if (found := _CLASS.match(error)) else 0
+    end = found.end() if (found := re.match(_CLASS, error)) else 0
     return error[:end] + without_identifiers(error[end:], "…")
 
 
 def raised(reason: str) -> str:
     """Returns the exception that a dead letter's reason quotes, or else the whole reason."""
-    burial = _BURIAL.match(reason)
+    burial = re.match(_BURIAL, reason)
     return reason[burial.end() :] if burial else reason
