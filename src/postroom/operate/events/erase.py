@@ -17,7 +17,6 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
@@ -157,7 +156,7 @@ class _CoreStores:
         if figures.dead or self._delete:
             chosen = partial(in_message, self._value)
             self._erasure.counts[f"dead letters of {queue}"] += (
-                dead.move(self._broker, [queue], chosen, SweepAction.DROP, lambda _: None)
+                dead.drop_dead_letters(self._broker, [queue], chosen)
                 if self._delete
                 else dead.pin_dead_letters(self._broker, [queue], chosen, lambda _: None)[1]
             )
@@ -188,9 +187,9 @@ class _CoreStores:
         return proceed()
 
     def history(self, consumers: Mapping[str, int]) -> None:
-        """Counts the recorded attempts that contain the value and, when deleting, erases them after the consumers
-        have flushed theirs. Notes what the history still keeps. ``consumers`` has the number of each queue's
-        consumers, without those that are stopping."""
+        """Counts the recorded attempts that contain the value. When deleting, it first waits until the consumers have
+        written their buffered attempts, and reports what cannot be erased. ``consumers`` maps each queue to its
+        number of consumers, without those that are stopping."""
         store = store_of(self._broker)
         # Consumers still buffer their latest attempts, also those of the events that were just cancelled. One that
         # has only just started has not yet said so in the history.
