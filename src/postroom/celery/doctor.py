@@ -3,48 +3,42 @@
 import logging
 import re
 import sys
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from celery import Celery, signals
-from celery.app.defaults import DEFAULTS
-from celery.app.task import Task
+from celery import Celery
 from kombu.common import Broadcast
+from kombu.utils.imports import symbol_by_name
 
 from postroom.base.finding import Finding
 from postroom.base.formatting import counted
 from postroom.base.url import masked
 from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.extend import Broker, Extension, Figures, assignments
+from postroom.extend import Broker, Extension, Figures, assignments, current
 
+from .compatibility import Group, Support
 from .queues import priorities
+from .usage import Use, not_honoured, own_tasks
 
 log = logging.getLogger("postroom")
 
 ABOUT: Final = "celery"
 MAX_NAMES: Final = 5
-
-WITHOUT_EFFECT: Final = {
-    "Postroom's own settings configure the broker": (
-        *("broker_transport_options", "broker_use_ssl", "broker_heartbeat", "broker_login_method"),
-        *("broker_connection_timeout", "broker_connection_retry", "broker_connection_retry_on_startup"),
-        *("broker_connection_max_retries", "broker_channel_error_retry", "broker_failover_strategy"),
-        *("task_default_delivery_mode", "task_default_queue_type"),
-    ),
-    "a publish is tried for Postroom's publish_timeout": ("task_publish_retry", "task_publish_retry_policy"),
-    "a consumer adapts its prefetch by itself": ("worker_prefetch_multiplier", "worker_disable_prefetch"),
-    "the consumer replaces that part of Celery's worker": (
-        *("worker_state_db", "worker_timer", "worker_timer_precision", "worker_lost_wait", "worker_pool_restarts"),
-        *("worker_proc_alive_timeout", "worker_cancel_long_running_tasks_on_connection_loss"),
-        *("worker_enable_remote_control", "worker_soft_shutdown_timeout"),
-    ),
-}
+STEP_METHODS: Final = (
+    *("include", "create", "start", "stop", "close", "terminate", "shutdown"),
+    *("register_with_event_loop", "get_consumers"),
+)
+KNOWN_PUBLISHERS: Final = ("celery.", "celery_once.", "celery_singleton.")
+"""The packages whose ``apply_async`` leaves nothing behind after a rollback."""
+PICKLE: Final = ("pickle", "application/x-python-serialize")
 
 
 class Doctor(Extension):
-    """Reports the findings about ``app`` to ``doctor``, and logs the problems when a consumer starts."""
+    """Reports the findings about ``app`` to ``doctor``, and logs the problems and what is not honoured when a
+    consumer starts."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
@@ -54,19 +48,45 @@ class Doctor(Extension):
         if self._has_logged:
             return
         self._has_logged = True
-        for check in (_connections, _worker, _tasks, _routing):
-            for each in check(self._app):
-                if each.level == "problem":
-                    log.warning("%s: %s; to fix it: %s", each.about, each.what, each.remedy)
+        uses = list(not_honoured(self._app))
+        problems = [each for each in _structure(self._app) if each.level == "problem"]
+        harmless = [each for each in uses if each.group.support is Support.WITHOUT_EFFECT]
+        for each in (*problems, *_grouped([each for each in uses if each not in harmless])):
+            log.warning("%s: %s; to fix it: %s", each.about, each.what, each.remedy)
+        if harmless:
+            log.warning("%s: without effect here: %s; postroom doctor says why", ABOUT, _listed(harmless))
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         app = self._app
-        tasks = [name for name in app.tasks if not name.startswith("celery.")]
-        yield Finding.ok(ABOUT, f"the application has {counted(len(tasks), 'task')}")
-        for check in (_connections, _worker, _tasks, _routing, _monitoring, _settings):
+        yield Finding.ok(ABOUT, f"the application has {counted(len(own_tasks(app)), 'task')}")
+        yield from _structure(app)
+        yield from _grouped(list(not_honoured(app)))
+        for check in (_pickle, _side_effects, _monitoring):
             yield from check(app)
         if broker is not None:
             yield from _unnamed_queues(broker)
+
+
+def _grouped(uses: list[Use]) -> Iterator[Finding]:
+    """Yields one finding for all uses that share a reason. It shows no values, because they may be secrets."""
+    by_group: defaultdict[Group, list[Use]] = defaultdict(list)
+    for use in uses:
+        by_group[use.group].append(use)
+    for group, members in by_group.items():
+        what = f"{_listed(members)} {'is' if len(members) == 1 else 'are'} {group.support}, because {group.reason}"
+        remedy = group.instead or "remove what only Celery's own broker, worker and beat needed, once they are gone"
+        yield Finding("problem" if group.is_problem else "warning", ABOUT, what, remedy)
+
+
+def _listed(uses: list[Use]) -> str:
+    forms = {"setting": "{name}", "task option": "the option {name} (of {tasks})", "signal": "the signal {name}"}
+    return ", ".join(forms[use.kind].format(name=use.name, tasks=_some(use.tasks)) for use in uses)
+
+
+def _structure(app: Celery) -> Iterator[Finding]:
+    """Yields the findings about the values of honoured settings, and about what extends Celery."""
+    for check in (_connections, _worker, _singletons, _routing):
+        yield from check(app)
 
 
 def _connections(app: Celery) -> Iterator[Finding]:
@@ -81,40 +101,28 @@ def _connections(app: Celery) -> Iterator[Finding]:
     if str(app.conf.result_backend).startswith("rpc"):
         what = "the result backend rpc:// sends results through the broker, which postroom:// cannot do"
         yield Finding.problem(ABOUT, what, 'set result_backend to "postroom://"')
-    if app.conf.task_protocol != 2:
-        yield Finding.problem(ABOUT, "tasks cannot be published in protocol 1", "remove the setting task_protocol")
     if app.conf.task_always_eager:
         yield Finding.warning(ABOUT, "task_always_eager runs every task in its caller", "remove it, except in tests")
 
 
 def _worker(app: Celery) -> Iterator[Finding]:
-    steps = [getattr(step, "__name__", str(step)) for kind in ("worker", "consumer") for step in app.steps[kind]]
-    if steps:
+    if steps := [name for kind in ("worker", "consumer") for name in _started_steps(app, kind)]:
         yield Finding.problem(
             ABOUT,
-            f"bootsteps do not run: {_some(steps)}",
-            "use the signals worker_process_init and worker_process_shutdown; for a liveness probe, --health",
+            f"bootsteps are created, but not started: {_some(steps)}",
+            "use the signals worker_ready and worker_shutdown; for a liveness probe, --health",
         )
     if commands := _control_commands():
         what = f"custom control commands are not carried out: {_some(commands)}"
         yield Finding.problem(ABOUT, what, "make each a task")
-    unsent = signals.heartbeat_sent, signals.task_unknown, signals.task_rejected
-    if names := [each.name for each in unsent if each.receivers]:
-        what = f"these signals have receivers, and are never sent: {_some(names)}"
-        yield Finding.problem(
-            ABOUT, what, "use --health for a liveness probe, and on_buried for tasks that did not run"
-        )
-    if _is_set(app, "worker_consumer"):
-        yield Finding.problem(
-            ABOUT, "the class in worker_consumer is not used", "move its work into signals, and remove it"
-        )
-    if _is_set(app, "worker_autoscaler"):
-        yield Finding.warning(
-            ABOUT, "there is no autoscaler", "give a fixed -c, and scale hosts by postroom_clear_seconds"
-        )
-    if any(name in str(app.conf.worker_pool) for name in ("gevent", "eventlet")):
-        what = f"worker_pool is {app.conf.worker_pool}, but tasks do not run in greenlets"
-        yield Finding.problem(ABOUT, what, "run them on threads, with --threads, or write them as async def")
+
+
+def _started_steps(app: Celery, kind: str) -> Iterator[str]:
+    """Yields the names of the application's bootsteps that do more than their ``__init__``."""
+    for step in map(symbol_by_name, app.steps[kind]):
+        own = [base for base in step.__mro__ if base.__module__ != "celery.bootsteps"]
+        if any(method in vars(base) for base in own for method in STEP_METHODS):
+            yield step.__name__
 
 
 def _control_commands() -> list[str]:
@@ -123,15 +131,18 @@ def _control_commands() -> list[str]:
     return [name for name, function in commands.items() if not function.__module__.startswith("celery.")]
 
 
-def _tasks(app: Celery) -> Iterator[Finding]:
-    for part, advice in (("Request", "on_failure, or the signal task_failure"), ("Strategy", "before_start")):
-        names = [name for name, task in app.tasks.items() if getattr(task, part) != getattr(Task, part)]
-        if names:
-            yield Finding.problem(
-                ABOUT,
-                f"the custom {part} of these tasks is not used: {_some(names)}",
-                f"move its work into the task's {advice}; for celery-batches, use a BatchWorker",
-            )
+def _singletons(app: Celery) -> Iterator[Finding]:
+    """Yields a problem if celery-singleton would take ``postroom://`` for the URL of its Redis."""
+    names = [
+        task.name
+        for task in own_tasks(app)
+        if (config := getattr(task, "singleton_config", None)) is not None
+        and str(config.backend_url).startswith("postroom://")
+        and config.backend_class.__init__.__module__.startswith("celery_singleton.")  # others may ignore the URL
+    ]
+    if names:
+        what = f"celery-singleton takes broker_url for its Redis, so each call of these tasks raises: {_some(names)}"
+        yield Finding.problem(ABOUT, what, "set singleton_backend_url to the URL of a Redis server")
 
 
 def _routing(app: Celery) -> Iterator[Finding]:
@@ -143,24 +154,55 @@ def _routing(app: Celery) -> Iterator[Finding]:
             what = f"no task can be published to the broadcast queue {queue.alias}"
             yield Finding.problem(ABOUT, what, "give each host a queue of its own, and publish to each")
         elif unknown := kinds - {"direct", "topic", "fanout"}:
-            what = f"the queue {queue.name} has an exchange of the type {_some(list(unknown))}"
+            what = f"the queue {queue.name} has an exchange of the type {_some(unknown)}"
             yield Finding.problem(ABOUT, what, "use direct, topic or fanout")
         elif arguments:
-            what = f"the arguments of the queue {queue.name} have no effect: {_some(list(arguments))}"
+            what = f"the arguments of the queue {queue.name} have no effect: {_some(arguments)}"
             yield Finding.warning(ABOUT, what, "give its tasks expires; a failed task is a dead letter anyway")
     ranked = [name for name, task in app.tasks.items() if task.priority is not None]
     if ranked and priorities(app) == (None, False):
         what = f"without task_default_priority, only the priorities 1 and 2 overtake others: {_some(ranked)}"
         yield Finding.warning(ABOUT, what, "set it to 5, and all lower numbers overtake tasks without a priority")
-    if app.conf.worker_direct:
-        yield Finding.problem(ABOUT, "worker_direct makes no queue for each host", "name one with -Q on each host")
+
+
+def _pickle(app: Celery) -> Iterator[Finding]:
+    for setting, store, victims in (
+        ("accept_content", "the broker, the outbox or the result backend", "reads tasks or results"),
+        ("result_accept_content", "the result backend", "reads results"),
+    ):
+        if any(name in (app.conf[setting] or ()) for name in PICKLE):
+            yield Finding.warning(
+                ABOUT,
+                f"{setting} allows pickle, so whoever can write to {store} can run any code in each process that "
+                f"{victims}. If that is your database, an SQL injection is enough",
+                f"serialize with JSON, and remove pickle from {setting} once nothing pickled is left",
+            )
+            return
+
+
+def _side_effects(app: Celery) -> Iterator[Finding]:
+    """Yields a warning for the task classes that run code of their own at a call that may be rolled back."""
+    if current().database is None and "sqlalchemy" not in sys.modules:  # only its web server may call bind()
+        return
+    classes = {
+        f"{base.__module__}.{base.__name__}"
+        for task in own_tasks(app)
+        if not hasattr(task, "outbox")
+        for base in type(task).__mro__
+        if vars(base).keys() & {"apply_async", "delay"} and not base.__module__.startswith(KNOWN_PUBLISHERS)
+    }
+    if classes:
+        yield Finding.warning(
+            ABOUT,
+            f"these task classes override apply_async or delay: {_some(classes)}. A rollback drops the task, but "
+            "does not undo what they did outside the database, such as taking a lock",
+            "give the class outbox=False if it has such a side effect, and otherwise outbox=True",
+        )
 
 
 def _monitoring(app: Celery) -> Iterator[Finding]:
-    signs = [name for name in ("worker_send_task_events", "task_send_sent_event") if app.conf[name]]
-    signs += [f"{name} is installed" for name in ("flower", "django_celery_monitor") if find_spec(name)]
-    if signs:
-        what = f"Celery's events are not sent, so Flower and other monitors see nothing ({', '.join(signs)})"
+    if monitors := [name for name in ("flower", "django_celery_monitor") if find_spec(name)]:
+        what = f"Celery's events are not sent, so these installed monitors see nothing: {_some(monitors)}"
         yield Finding.warning(ABOUT, what, "use Postroom's dashboard and postroom metrics")
     if readers := _redis_readers(app):
         yield Finding.warning(
@@ -187,17 +229,6 @@ def _redis_readers(app: Celery) -> list[str]:
     return found
 
 
-def _settings(app: Celery) -> Iterator[Finding]:
-    for reason, settings in WITHOUT_EFFECT.items():
-        if given := [name for name in settings if _is_set(app, name)]:
-            what = f"these settings have no effect, because {reason}: {', '.join(given)}"
-            yield Finding.warning(ABOUT, what, "remove them when you no longer need the old broker")
-
-
-def _is_set(app: Celery, name: str) -> bool:
-    return name in DEFAULTS and app.conf[name] not in (DEFAULTS[name], None, {})
-
-
 def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
     """Yields a problem for each Celery queue that has waiting tasks, no consumer and no declared worker. Only a call
     has named such a queue, so ``process_queue --all`` does not consume it."""
@@ -211,5 +242,5 @@ def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
             )
 
 
-def _some(names: list[str]) -> str:
+def _some(names: Collection[str]) -> str:
     return ", ".join(sorted(names)[:MAX_NAMES]) + (" …" if len(names) > MAX_NAMES else "")
