@@ -248,7 +248,7 @@ class Deliveries:
         name = h.text(headers, h.NAME)
         if name not in intervals:
             return 0.0
-        return self._rates.delay(name, intervals[name], h.PUT_OFF in headers, time.monotonic())
+        return self._rates.delay(name, intervals[name], event.delivery.message, time.monotonic())
 
     def _feed(self) -> None:
         fed, self._fed = self._fed, {}
