@@ -107,3 +107,98 @@ def test_all_entries_are_left_to_a_scheduler_of_the_projects_own(site: Site) -> 
     eventually(lambda: len(site.notes()) > 3)
     assert "Postroom leaves all of its entries to `celery beat`" in site.stop()
     assert {line.split()[1] for line in site.notes()} == {"beat"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "cleans"),
+    [
+        ("result_expires=86400", True),
+        ("beat_schedule=HOURLY", True),
+        ("beat_schedule=HOURLY, result_expires=None", False),
+        ("beat_schedule=HOURLY, result_backend=None", False),
+        ("beat_schedule=HOURLY, result_backend='postroom://'", False),
+    ],
+)
+def test_the_cleanup_is_scheduled_for_a_backend_that_needs_it(site: Site, settings: str, cleans: bool) -> None:
+    site.write(f"""
+        HOURLY = {{"hourly": {{"task": "tasks.same", "schedule": 3600}}}}
+        app = Celery("tasks", broker="postroom://")
+        app.conf.result_backend = "db+sqlite:///results.db"
+        app.conf.update({settings})
+    """)
+    listed = site.command("schedule", "list")
+    assert "celery-beat." in listed
+    assert ("backend_cleanup" in listed) == cleans
+    assert not (site.folder / "results.db").exists()
+
+
+def test_results_are_deleted_only_once_the_project_asks_for_it(site: Site) -> None:
+    project = 'app = Celery("tasks", broker="postroom://", backend="db+sqlite:///results.db")\n'
+    site.write(project)
+    site.client("app.backend.mark_as_done('old', 1); same.delay(1)")
+    assert "old results are not deleted" in site.command("doctor")
+    assert "backend_cleanup" not in site.command("schedule", "list")
+    site.write(project + "app.conf.result_expires = 0.001")
+    (queue,) = {word for word in site.command("schedule", "list").split() if "backend_cleanup" in word}
+    site.command("schedule", "run", queue)
+    site.consume()
+    eventually(lambda: site.client("print(app.AsyncResult('old').state)") == "PENDING")
+
+
+def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) -> None:
+    site.write("""
+        import sentry_sdk
+        from sentry_sdk.integrations.celery import CeleryIntegration
+
+        class Notes(sentry_sdk.Transport):
+            def capture_envelope(self, envelope):
+                for check_in in (item.payload.json for item in envelope if item.type == "check_in"):
+                    note(f"{check_in['monitor_slug']} {check_in['status']}")
+
+        @signals.beat_init.connect
+        def monitor(sender, **_):
+            note(f"beat_init {list(sender.scheduler.schedule)}")
+            sender.scheduler.add(name="added", task="tasks.same", schedule=60)
+            integration = CeleryIntegration(monitor_beat_tasks=True)
+            sentry_sdk.init("http://key@127.0.0.1/1", transport=Notes, integrations=[integration])
+
+        app.conf.beat_schedule = {"rare": {"task": "tasks.same", "schedule": 300 * 86400, "args": [1]}}
+    """)
+    site.command("schedule", "run", "celery-beat.rare")
+    site.consume("-Q", "celery", "-c", "2")
+    eventually(lambda: "rare ok" in site.notes())
+    assert "which has no effect: added" in site.stop()
+    assert site.notes() == ["beat_init ['rare']", "rare in_progress", "rare ok"]
+
+
+def test_a_failed_publish_is_retried_and_only_a_late_crontab_is_skipped(site: Site) -> None:
+    site.write("""
+        from celery.beat import BeatLazyFunc
+        from celery.schedules import crontab
+
+        def flaky():
+            if first_time("publish"):
+                raise ConnectionError
+            return "retried"
+
+        app.conf.beat_cron_starting_deadline = 600
+        app.conf.beat_schedule = {
+            "late": {"task": "tasks.noted", "schedule": crontab(), "args": ["late"]},
+            "timely": {"task": "tasks.noted", "schedule": crontab(), "args": ["timely"]},
+            "interval": {"task": "tasks.noted", "schedule": 60, "args": ["interval"]},
+            "flaky": {"task": "tasks.noted", "schedule": 60, "args": [BeatLazyFunc(flaky)]},
+        }
+    """)
+    site.client("""
+        from datetime import UTC, datetime, timedelta
+        from postroom import Tick, queue_json_publish
+        from postroom.extend import current
+        from postroom.testing.room import open_room
+
+        current().extensions.load_integrations()
+        with open_room() as room:
+            for name, late in {"late": 700, "timely": 300, "interval": 700, "flaky": 0}.items():
+                queue_json_publish(f"celery-beat.{name}", Tick(datetime.now(UTC) - timedelta(seconds=late)))
+            room.drain(raises=False)
+    """)
+    assert sorted(site.notes()) == ["interval", "retried", "timely"]

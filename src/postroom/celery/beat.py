@@ -15,8 +15,9 @@ from datetime import timedelta
 from numbers import Number
 from typing import Any, Final
 
-from celery import Celery, schedules
-from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
+from celery import Celery, schedules, signals
+from celery.app.defaults import DEFAULTS
+from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler, Service
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
@@ -28,6 +29,7 @@ from postroom.errors import DeclarationError
 from postroom.extend import Attempt, Broker, Extension, Handler, PlannedSchedule, assign_queue, current, current_event
 
 from .message import TaskMessage, body_of, headers_of
+from .scheduler import default_entries, publish
 
 log = logging.getLogger("postroom")
 
@@ -41,9 +43,9 @@ _DEFAULT_SCHEDULER: Final = "celery.beat.PersistentScheduler"
 
 
 def install(app: Celery) -> None:
-    """Installs the extension ``Beat``, which declares a queue and a worker for each entry, if the application has a
-    ``beat_schedule`` or a scheduler of its own. The application must be finalized."""
-    if app.conf.beat_schedule or _own_scheduler(app):  # such a scheduler may have entries in its database
+    """Installs the extension ``Beat``, which declares a queue and a worker for each entry, if the application has
+    entries or a scheduler of its own. The application must be finalized."""
+    if app.conf.beat_schedule or _own_scheduler(app) or default_entries(app):
         current().extensions.install(Beat(app), outermost=True)
 
 
@@ -66,7 +68,13 @@ class Beat(Extension):
             what = f"Postroom leaves all of its entries to `celery beat`, because {reason}"
             self._findings.append(Finding.warning("beat_schedule", what, "keep beat running, or remove that setting"))
             return
-        for name, entry in app.conf.beat_schedule.items():
+        if not app.conf.beat_schedule and app.conf.result_expires == DEFAULTS["result_expires"]:
+            # Such a project may never have run beat, and may rely on results that the cleanup would delete.
+            what = "old results are not deleted, because it has its default and there is no beat_schedule"
+            remedy = "set it to a number of seconds to have them deleted each night, or to None to keep them"
+            self._findings.append(Finding.warning("result_expires", what, remedy))
+            return
+        for name, entry in {**app.conf.beat_schedule, **default_entries(app)}.items():
             try:
                 self._declare(name, entry, _schedule(app, entry))
             except DeclarationError as error:
@@ -79,15 +87,37 @@ class Beat(Extension):
                     self._invalid.append(PlannedSchedule(_queue(name), repr(when), None, None, problem=str(error)))
 
     def _declare(self, name: str, fields: Mapping[str, Any], schedule: Schedule) -> None:
-        def publish_task(_: Tick) -> None:
+        def publish_task(tick: Tick) -> None:
+            deadline = self._app.conf.beat_cron_starting_deadline
+            # The wait for a free executor does not count, because `celery beat` would not have waited for one.
+            late = current_event().published - tick.due.timestamp()
+            if schedule.cron and deadline is not None and late > deadline:
+                raise Drop(f"the entry {name!r} is {late:.0f} s late, and beat_cron_starting_deadline is {deadline}")
             entry = ScheduleEntry(**{**fields, "name": name, "app": self._app})
             headers = {**(entry.options.get("headers") or {}), HEADER: name}
             task_id = str(uuid.uuid5(uuid.NAMESPACE_URL, current_event().id))  # the same after a redelivery
             entry.options = {"task_id": task_id, **entry.options, "headers": headers}
-            Scheduler(self._app, lazy=True).apply_async(entry, advance=False)
+            publish(self._app, entry)
 
         assign_queue(_queue(name), every=schedule)(publish_task)
         self._entries[name] = fields
+
+    def before_serving(self, queues: Sequence[str]) -> bool:
+        """Sends ``beat_init`` if this consumer runs entries, and warns if a receiver adds or removes any."""
+        is_serving = any(queue.startswith((CELERY_PREFIX, BEAT_PREFIX)) for queue in queues)
+        if not (is_serving and self._entries and signals.beat_init.receivers):
+            return False
+        service = Service(self._app, scheduler_cls=Scheduler)
+        service.scheduler = Scheduler(self._app, lazy=True)
+        service.scheduler.update_from_dict(self._entries)
+        signals.beat_init.send(sender=service)
+        if changed := service.scheduler.schedule.keys() ^ self._entries.keys():
+            log.warning(
+                "a receiver of beat_init has added or removed entries, which has no effect: %s. Change beat_schedule"
+                " instead",
+                ", ".join(sorted(changed)),
+            )
+        return False
 
     def check(self, queue: str) -> None:
         if queue == celery_queue(self._app.conf.task_default_queue):
