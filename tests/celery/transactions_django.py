@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import django
 import pytest
-from celery import Celery, chain, chord
+from celery import Celery, Task, chain, chord
 from django.conf import settings
 from django.core import checks
 from django.core.management import call_command
@@ -49,6 +49,21 @@ def report(word):
     ran.append(word)
 
 
+def locking_task(module, name, **options):
+    """Returns a task whose base has the name of a class of celery-once or celery-singleton."""
+
+    def run(word):
+        ran.append(word)
+
+    base = type(name, (Task,), {"__module__": module})
+    return app.task(base=base, name=f"{name}{len(options)}", **options)(run)
+
+
+once = locking_task("celery_once.tasks", "QueueOnce")
+singleton = locking_task("celery_singleton.singleton", "Singleton")
+joining_singleton = locking_task("celery_singleton.singleton", "Singleton", outbox=True)
+
+
 @app.task(bind=True)
 def retrying(self):
     with transaction.atomic():
@@ -84,6 +99,13 @@ with open_room() as room:
         record.apply_async(["call's way out"], outbox=False)
         raise KeyError
     assert drained() == ["task's way out", "call's way out"]
+
+    with suppress(KeyError), transaction.atomic():
+        once.delay("once")
+        singleton.delay("singleton")
+        joining_singleton.delay("rolled back")
+        raise KeyError
+    assert drained() == ["once", "singleton"]
 
     with transaction.atomic():
         result = record.delay("committed")

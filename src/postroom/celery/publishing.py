@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Mapping
 from types import FrameType
-from typing import Any
+from typing import Any, Final
 
 from celery import Celery, _state
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -16,6 +16,9 @@ from postroom.extend import current, delay_in_seconds, new_message
 from . import transactions
 from .message import pack
 from .queues import is_urgent, queue_of
+
+LOCKING_BASES: Final = frozenset({"celery_once.tasks", "celery_singleton.singleton"})
+"""The modules of the task classes that take a lock in ``apply_async``, and release it when the task has run."""
 
 
 def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bool = True) -> None:
@@ -32,13 +35,22 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
 
 
 def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
-    """Returns whether a publish joins the open transaction. It does unless the call or the task has ``outbox=False``,
-    or Celery itself publishes for the running task, as for a retry or the rest of a chain."""
+    """Returns whether a publish joins the open transaction. It does unless the call or the task opts out, or
+    Celery itself publishes for the running task, as for a retry or the rest of a chain."""
     running = _state.get_current_worker_task()
     if running is not None and (_continues(running.request, headers) or _tracer_publishes(running)):
         return False
     wanted = properties.get("outbox")
-    return bool(getattr(app.tasks.get(headers["task"]), "outbox", True) if wanted is None else wanted)
+    return joins_by_default(app.tasks.get(headers["task"])) if wanted is None else bool(wanted)
+
+
+def joins_by_default(task: object) -> bool:
+    """Returns the task's option ``outbox``. It is true by default, except for a task that takes a lock when it is
+    published. That lock is outside the transaction: it would outlast a rollback or a crash, and it makes other
+    callers skip their own call, so the task must run whatever becomes of the transaction."""
+    if hasattr(task, "outbox"):
+        return bool(task.outbox)
+    return LOCKING_BASES.isdisjoint(base.__module__ for base in task.__class__.__mro__)
 
 
 def _continues(request: Any, headers: Mapping[str, Any]) -> bool:
