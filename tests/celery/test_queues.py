@@ -47,3 +47,13 @@ def test_any_name_makes_a_queue() -> None:
 def test_priorities_are_ordered_as_on_the_former_broker(settings: dict, urgent: list[int]) -> None:
     app = app_with(**settings)
     assert [priority for priority in range(10) if is_urgent(app, priority)] == urgent
+
+
+def test_the_queue_of_an_entry_that_is_added_at_finalization_is_found() -> None:
+    app = app_with(beat_schedule={})
+
+    @app.on_after_finalize.connect
+    def add(sender, **_):
+        sender.add_periodic_task(60, sender.signature("report"), queue="reports")
+
+    assert "reports" in names(app)

@@ -44,6 +44,7 @@ def declared(name: str) -> Queue[TaskMessage]:
 def names(app: Celery) -> list[str]:
     """Returns Celery's names of the queues that its settings and its imported tasks name. A call of a task, or a
     router that is a function, may name others."""
+    app.finalize(auto=True)  # its receivers may add entries, queues and routes
     entries = (entry.get("options") or {} for entry in app.conf.beat_schedule.values())
     found = [
         app.conf.task_default_queue,

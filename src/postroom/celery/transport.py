@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Final, NoReturn
 
+from celery import Celery
 from kombu import serialization
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
@@ -21,6 +22,7 @@ from postroom.extend import Figures, MissingQueue, broker
 
 from .application import publishing_app
 from .django_setup import apply_settings
+from .loaded_app import loaded_app
 from .publishing import publish_task
 
 PIDBOX: Final = ".pidbox"
@@ -41,10 +43,10 @@ class Channel(memory.Channel):  # type: ignore[misc]
                 if "beat" in sys.argv and "celery.apps.beat" in sys.modules:  # Celery does this itself since 5.7
                     message["headers"].setdefault("celery_beat_task", True)
                 for queue in self._route(message["headers"]["task"], exchange, routing_key):
-                    publish_task(publishing_app(), queue, message)
+                    publish_task(_app(), queue, message)
             elif exchange.endswith(PIDBOX):
                 self._control(message)
-            elif exchange != publishing_app().conf.event_exchange:  # nobody can monitor these, as doctor says
+            elif exchange != _app().conf.event_exchange:  # nobody can monitor these, as doctor says
                 raise PostroomError(
                     f"the message for {exchange or routing_key!r} is not a task in Celery's protocol 2, and "
                     "postroom:// carries nothing else: use queue_json_publish, or a connection to another broker"
@@ -56,7 +58,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         if not exchange:
             return [routing_key]
         # On a real broker it is the workers that bind the queues of task_queues.
-        for queue in list(publishing_app().amqp.queues.values()):
+        for queue in list(_app().amqp.queues.values()):
             if any(each.exchange and each.exchange.name == exchange for each in (queue, *queue.bindings)):
                 if isinstance(queue, Broadcast):
                     raise PostroomError(
@@ -95,7 +97,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
 
         kind = message["content-type"]
         command = serialization.loads(message["body"], kind, message["content-encoding"], [kind])
-        replies = answer(publishing_app(), command)
+        replies = answer(_app(), command)
         for node, reply in replies.items() if "reply_to" in command else ():
             _, encoding, body = serialization.dumps({node: reply}, serialization.registry.type_to_name[kind])
             sent = self.prepare_message(body, 0, kind, encoding, {"ticket": command["ticket"]})
@@ -189,6 +191,11 @@ class _Client:
             f"the broker is Postroom, which answers llen and ping of Redis's commands, but not {name}: "
             "use postroom.queue_figures, or connect to Redis yourself"
         )
+
+
+def _app() -> Celery:
+    """Returns the publishing application, and imports it only if this process has none."""
+    return loaded_app() or publishing_app()
 
 
 def _figures(queue: str) -> Figures:
