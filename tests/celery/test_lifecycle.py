@@ -1,6 +1,12 @@
 """The pool, the signals and the set-up that stand for those of ``celery worker``."""
 
+import os
+import signal
 from collections import Counter
+from itertools import pairwise
+from textwrap import dedent
+
+import pytest
 
 from tests.celery.shop import Shop
 from tests.project import Project
@@ -65,21 +71,188 @@ def test_max_tasks_per_child_counts_the_tasks_of_all_queues(local: Project) -> N
     assert list(Counter(pid for (pid,) in shop.records()).values()) == [2] * 4
 
 
-def test_max_memory_per_child_replaces_the_process(local: Project) -> None:
+def test_a_process_over_max_memory_per_child_runs_no_further_task(local: Project) -> None:
     shop = Shop(
         local,
         """
-        app.conf.worker_max_memory_per_child = 1000
+        app.conf.worker_max_memory_per_child = 150_000
 
-        @app.task
-        def where():
-            record(os.getpid())
-            where.delay()
+        @app.task(ignore_result=True)
+        def work(kind):
+            record(kind, os.getpid())
+            if kind != "small":
+                b"x" * 160_000_000
+            assert kind != "fails"
         """,
     )
-    shop.python("where.delay()")
+    # After so many short tasks, the consumer sends the next ones ahead.
+    kinds = ["small"] * 150 + ["succeeds"] + ["small"] * 5 + ["fails"] + ["small"] * 5
+    shop.python(f"[work.delay(kind) for kind in {kinds}]")
     with shop.worker():
-        shop.until(lambda: len({pid for (pid,) in shop.records()}) > 1)
+        shop.until(lambda: len(shop.records()) == len(kinds))
+    assert [kind for kind, _ in shop.records()] == kinds
+    assert list(Counter(pid for _, pid in shop.records()).values()) == [151, 6, 5]
+
+
+MAIN = f"""
+import tempfile, threading
+from celery.utils.log import current_process_index
+
+scratch = tempfile.TemporaryDirectory(prefix="scratch", dir=".")
+thread = threading.Thread(target=threading.Event().wait, daemon=True)
+thread.start()
+for name in {ONCE}:
+    getattr(signals, name).connect(lambda name=name, **_: record("main", name, os.getpid()), weak=False)
+
+@app.task
+def where():
+    record("task", os.getpid(), os.path.exists(scratch.name))
+"""
+
+
+def test_executors_are_forked_from_the_main_process_whatever_it_has_started(local: Project) -> None:
+    source = """
+        import postroom
+
+        app.conf.update(worker_max_tasks_per_child=1, worker_concurrency=2)
+
+        @signals.worker_process_init.connect
+        def take(**_):
+            record(current_process_index(), "taken")
+
+        @signals.worker_process_shutdown.connect
+        def release(**_):
+            record(current_process_index(), "released")
+
+        @postroom.job
+        def native() -> None:
+            record("job", thread.is_alive())
+        """
+    shop = Shop(local, MAIN + dedent(source))
+    shop.python("[where.delay() for _ in range(6)]; native.enqueue()")
+    with shop.worker("--all"):
+        shop.until(lambda: len(shop.records("task")) == 6 and shop.records("job"))
+    main = shop.records("main")[0][1]
+    assert shop.records("main") == [[name, main] for name in ONCE]
+    assert len({pid for pid, has_scratch in shop.records("task") if has_scratch} - {main}) == 6
+    assert not list(shop.folder.glob("scratch*"))
+    assert shop.records("job") == [[True]]  # it has an import of its own
+    assert {each[0] for each in shop.records() if each[1] == "taken"} == {1, 2}
+    for index in (1, 2):
+        assert all(earlier != later for earlier, later in pairwise(shop.records(index)))
+
+
+def test_the_main_process_is_replaced_if_it_dies_and_outlives_a_reload(local: Project) -> None:
+    shop = Shop(local, MAIN + "app.conf.worker_max_tasks_per_child = 1")
+
+    def senders(name: str) -> list[int]:
+        return [pid for each, pid in shop.records("main") if each == name]
+
+    with shop.worker() as worker:
+        shop.until(lambda: senders("worker_ready"))
+        os.kill(senders("worker_ready")[0], signal.SIGKILL)
+        shop.python("[where.delay() for _ in range(4)]")
+        shop.until(lambda: len(shop.records("task")) == 4)
+        worker.send_signal(signal.SIGHUP)
+        shop.until(lambda: "loaded the new code" in shop.log())
+        shop.python("[where.delay() for _ in range(2)]")
+        shop.until(lambda: len(shop.records("task")) == 6)
+    _, replacement, _ = senders("worker_init")
+    assert senders("worker_shutdown") == [replacement]
+
+
+@pytest.mark.parametrize(
+    ("pool", "flags", "threads"), [("threads", [], 3), ("gevent", ["-c", "4"], 4), ("solo", ["-c", "4"], 1)]
+)
+def test_other_pools_run_tasks_in_the_main_process(local: Project, pool, flags, threads) -> None:
+    source = f"""
+        app.conf.update(worker_pool={pool!r}, worker_concurrency=3, worker_max_tasks_per_child=1)
+        barrier = threading.Barrier({threads})
+
+        @app.task
+        def meet():
+            barrier.wait()
+            record("task", os.getpid(), threading.get_ident())
+        """
+    shop = Shop(local, MAIN + dedent(source))
+    shop.python("[meet.delay() for _ in range(12)]")
+    with shop.worker("--all", *flags):
+        shop.until(lambda: len(shop.records("task")) == 12)
+    (main,) = {pid for pid, _ in shop.records("task")}
+    assert shop.records("main") == [[name, main] for name in ONCE]
+    assert len({thread for _, thread in shop.records("task")}) == threads
+
+
+@pytest.mark.parametrize("choice", ["--all", "-Qkept,left:out"])
+def test_startup_signals_change_settings_and_queues(local: Project, choice) -> None:
+    shop = Shop(
+        local,
+        """
+        @signals.celeryd_init.connect
+        def configure(conf, **_):
+            conf.update(worker_concurrency=1, worker_max_tasks_per_child=1, task_default_queue="kept")
+            conf.task_routes = {"other": "left:out"}
+
+        @signals.celeryd_after_setup.connect
+        def choose(instance, **_):
+            instance.app.amqp.queues.select_add("added")
+            instance.app.amqp.queues.deselect("left:out")
+
+        @signals.worker_ready.connect
+        def ready(sender, **_):
+            record("ready", sender.controller.concurrency, [queue.name for queue in sender.task_consumer.queues])
+
+        @app.task
+        def where(queue):
+            record("task", queue, os.getpid())
+        """,
+    )
+    shop.python('[where.apply_async([queue], queue=queue) for queue in ("left:out", "kept", "added")]')
+    shop.run("-m", "postroom", "process_queue", choice, "--until-empty")
+    pids = dict(shop.records("task"))
+    assert pids.keys() == {"kept", "added"}
+    assert pids["kept"] != pids["added"]
+    assert shop.records("ready") == [[1, ["kept", "added"]]]
+
+
+def test_bootsteps_are_created_in_order_and_not_started(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        from celery import bootsteps
+
+        class Required(bootsteps.StartStopStep):
+            requires = ["celery.worker.components:Pool"]
+
+            def __init__(self, worker, **options):
+                worker.size = worker.concurrency
+
+            def start(self, worker):
+                record("started")
+
+        class Context(bootsteps.Step):
+            requires = [Required]
+
+            def __init__(self, worker, **options):
+                self.size = worker.size
+                signals.task_prerun.connect(self.bind)
+
+            def bind(self, **_):
+                record("bound", self.size)
+
+        class Broken(bootsteps.Step):
+            def __init__(self, consumer, **options):
+                consumer.hub.call_soon(print)
+
+        app.steps["worker"].add(Context)
+        app.steps["consumer"].add(Broken)
+        """,
+    )
+    shop.python('note.delay("task")')
+    with shop.worker():
+        shop.until(lambda: shop.records("task"))
+    assert shop.records() == [["bound", 1], ["task"]]
+    assert "the bootstep tasks.Broken cannot be created" in shop.log()
 
 
 def test_in_process_runs_tasks_and_leaves_the_output_to_a_debugger(local: Project) -> None:

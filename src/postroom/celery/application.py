@@ -8,11 +8,7 @@ from celery.app.utils import find_app
 from postroom.errors import SettingsError
 from postroom.extend import current
 
-from . import backend_extension, beat
-from .doctor import Doctor
 from .extension import CeleryExtension
-from .queues import names, queue_of
-from .revocations import Revocations
 
 
 def load(name: str) -> None:
@@ -27,12 +23,8 @@ def load(name: str) -> None:
     try:
         app.loader.import_default_modules()
         app.finalize(auto=True)
-        backend_extension.install(app)
-        beat.install(app)
-        extensions.install(Revocations(app))
-        extensions.install(Doctor(app))
-        for each in names(app):
-            extension.declare(queue_of(each).name)
+        if not extensions.awaits_startup:  # whose signals may still change the settings
+            extension.attach()
     except BaseException:
         extensions.installed.remove(extension)
         raise

@@ -10,12 +10,15 @@ from celery.utils.time import rate
 
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.wire.headers import MAX_NAME_LENGTH
-from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.extend import AssignQueue, Extension, QueuePolicy, current
+from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
+from postroom.errors import DeclarationError
+from postroom.extend import AssignQueue, Extension, PoolFlags, QueuePolicy, Startup, current
 
-from . import beat
+from . import backend_extension, beat
+from .doctor import Doctor
 from .message import TaskMessage
-from .queues import declared
+from .queues import declared, names, queue_of
+from .revocations import Revocations
 
 if TYPE_CHECKING:
     from .lifecycle import Lifecycle
@@ -23,11 +26,44 @@ if TYPE_CHECKING:
 
 
 class CeleryExtension(Extension):
-    """Assigns the worker of ``app`` to Celery's queues, and has them run as Celery's prefork worker would."""
+    """Assigns the worker of ``app`` to Celery's queues, and has them run as Celery's worker would."""
 
     def __init__(self, app: Celery) -> None:
         self.app = app
         self._lifecycle: Lifecycle | None = None  # only for a consumer of Celery's queues
+        self._is_attached = False
+
+    def attach(self, queues: Sequence[str] | None = None) -> None:
+        """Reads the application's settings, installs the other extensions for it, and declares these queues of
+        Celery's, or else all that it names."""
+        if not self._is_attached:
+            self._is_attached = True
+            backend_extension.install(self.app)
+            beat.install(self.app)
+            current().extensions.install(Revocations(self.app))
+            current().extensions.install(Doctor(self.app))
+        for name in names(self.app) if queues is None else queues:
+            self.declare(queue_of(name).name)
+
+    def on_startup(self, startup: Startup, flags: PoolFlags) -> None:
+        ours = [queue for queue in startup.queues if queue.startswith(CELERY_PREFIX)]
+        if startup.queues and not ours:
+            self.attach()
+            return
+        from . import worker  # noqa: F401 - the forked executors share it
+        from .lifecycle import Lifecycle
+
+        lifecycle = self._lifecycle = Lifecycle(self.app, flags)
+        selected = lifecycle.start([queue.removeprefix(CELERY_PREFIX) for queue in ours])
+        startup.announces |= lifecycle.announces
+        startup.main_process = "parent" if lifecycle.forks else "executor"
+        self.attach(None if ours else selected)
+        if ours:
+            startup.queues = [*map(celery_queue, selected), *(each for each in startup.queues if each not in ours)]
+            if not startup.queues:
+                raise DeclarationError(
+                    "a receiver of Celery's signals has deselected every queue that the command names: name another"
+                )
 
     def declare(self, queue: str) -> None:
         if not queue.startswith(CELERY_PREFIX) or queue in current().registry.assignments:
@@ -38,30 +74,27 @@ class CeleryExtension(Extension):
 
         conf = self.app.conf
         declared(queue)._keep_history(conf.get("postroom_search_by", ()), conf.get("postroom_keep_details", False))
-        kibibytes = self.app.conf.worker_max_memory_per_child
+        tasks, kibibytes = conf.worker_max_tasks_per_child, conf.worker_max_memory_per_child
+        if self._lifecycle is not None:
+            tasks, kibibytes = self._lifecycle.limits_per_child
         AssignQueue(
             declared(queue),
             timeout=None,
-            recycle_events=self.app.conf.worker_max_tasks_per_child or None,
+            recycle_events=tasks or None,
             recycle_memory=int(kibibytes * 1024) if kibibytes else None,
         )._register(run_task, companions=beat.queues())
 
     def policy(self, queue: str) -> QueuePolicy | None:
         return self._policy if queue.startswith(CELERY_PREFIX) or queue in beat.queues() else None
 
-    def before_serving(self, queues: Sequence[str]) -> bool:
-        if not (ours := [queue for queue in queues if queue.startswith(CELERY_PREFIX)]):
-            return False
-        from . import worker  # noqa: F401 - the forked executors share it
-        from .lifecycle import Lifecycle
+    def before_fork(self) -> None:
+        if self._lifecycle is not None:
+            self._lifecycle.close_caches()
 
-        self._lifecycle = Lifecycle(self.app)
-        return self._lifecycle.start(ours)
-
-    def around_serving(self, queues: Sequence[str]) -> AbstractContextManager[object]:
+    def around_serving(self, queues: Sequence[str], index: int) -> AbstractContextManager[object]:
         if self._lifecycle is None or not any(queue.startswith(CELERY_PREFIX) for queue in queues):
             return nullcontext()
-        return self._lifecycle.process()
+        return self._lifecycle.process(index)
 
     def on_consumer(self, moment: ConsumerMoment) -> None:
         if self._lifecycle is not None:
@@ -79,17 +112,22 @@ class CeleryExtension(Extension):
         return TaskRunner(self.app)
 
     @cached_property
-    def _policy(self) -> QueuePolicy:
-        conf = self.app.conf
-        tasks = {} if conf.worker_disable_rate_limits else self.app.tasks
+    def _start_intervals(self) -> dict[str, float]:
+        tasks = {} if self.app.conf.worker_disable_rate_limits else self.app.tasks
         rates = {name[:MAX_NAME_LENGTH]: rate(task.rate_limit) for name, task in tasks.items()}
+        return {name: 1 / each for name, each in rates.items() if each}
+
+    @property
+    def _policy(self) -> QueuePolicy:
+        lifecycle = self._lifecycle
         return QueuePolicy(
             process_pool=True,
-            pool_size=int(conf.worker_concurrency or 0) or None,
+            pool_size=None if lifecycle is None else lifecycle.concurrency,
+            pool_threads=None if lifecycle is None else lifecycle.threads,
             recycle_counts_all=True,
             delays_shutdown=True,
             records_starts=True,
-            start_intervals={name: 1 / each for name, each in rates.items() if each},
+            start_intervals=self._start_intervals,
             sets_time_limits=True,
             sibling_prefix=CELERY_PREFIX,
         )

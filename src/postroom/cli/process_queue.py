@@ -29,7 +29,11 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("--worker_num", metavar="N", type=int, help="what worker classes see as self.worker_num")
     add_pool_size(parser)
     parser.add_argument(
-        "-c", "--concurrency", dest="processes", metavar="N", type=up_to(256), help="Celery's name for --processes"
+        "-c",
+        "--concurrency",
+        metavar="N",
+        type=up_to(256),
+        help="Celery's name for --processes, or the threads of its worker_pool",
     )
     parser.add_argument(
         "-l",
@@ -77,7 +81,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
-    sized = bool(pool_flags(args))
+    sized = bool(pool_flags(args) or args.concurrency)
     if sized and args.in_process:
         raise UsageError(
             "--in-process runs one event at a time, in this process: leave out --processes and --threads"
@@ -106,21 +110,24 @@ def run(args: Any) -> int:
     if args.in_process:
         from postroom.core.consumer import in_process
         from postroom.core.executor import worker_log
+        from postroom.core.runtime.runtime import current
         from postroom.operate import load_application
 
         restore_python_path()
         workers_log = worker_log.log_to_stderr(style)
+        current().extensions.awaits_startup = True
         load_application(app)
         workers_log.imported()
         return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
 
     from postroom.core.consumer.consumer import Options, consume
-    from postroom.core.consumer.pool_size import PoolSize, cores
+    from postroom.core.consumer.pool_size import cores
+    from postroom.core.runtime.extension import PoolFlags
 
     grace = DEFAULT_GRACE if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
-    pool = PoolSize(args.processes or cores(), args.threads or 1) if sized else None
+    pool = PoolFlags(args.processes, args.threads, args.concurrency, cores())
     options = Options(
         app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
     )

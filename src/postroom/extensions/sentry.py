@@ -4,7 +4,7 @@ import logging
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
@@ -22,6 +22,13 @@ _captured: ContextVar[Iterable[BaseException]] = ContextVar("postroom_sentry_cap
 
 class Sentry(Extension):
     """Sends the reports. If one cannot be sent, that is logged and no exception is raised."""
+
+    @contextmanager
+    def around_serving(self, queues: Sequence[str], index: int) -> Iterator[None]:
+        """Sends the pending reports at the end, because a forked executor may skip the SDK's ``atexit`` handler."""
+        yield
+        if (sdk := _initialised_sdk()) is not None:
+            sdk.flush()
 
     @contextmanager
     def around_delivery(self, queue: str) -> Iterator[None]:

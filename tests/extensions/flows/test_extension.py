@@ -1,7 +1,7 @@
 """A flow works whichever modules a process has imported, and costs other queues nothing."""
 
 from postroom import Queue, Run, assign_queue, cancel_event, event_status, flow, notify_flow, queue_json_publish
-from postroom.core.executor.executor import declare
+from postroom.core.executor.executor import start_up
 from postroom.core.executor.protocol import Start
 from postroom.core.runtime import runtime
 from postroom.testing.room import Room
@@ -31,6 +31,6 @@ def test_a_process_that_knows_only_the_queue_cancels_a_waiting_flow(postroom: Ro
 def test_only_the_dead_letters_of_flows_and_steps_need_a_second_process() -> None:
     assign_queue("mails")(lambda event: None)
     flow("orders")(lambda run: None)
-    declared = declare(Start("postroom", {}, [], False))
+    declared = start_up(Start("postroom", {}, [], False))
     assert ("orders" in declared.on_buried, "mails" in declared.on_buried) == (True, False)
     assert "postroom-step" in declared.on_buried_headers

@@ -21,12 +21,12 @@ def _call(hooks: list[Callable[[], None]]) -> None:
         hook()
 
 
-def _at_exit() -> None:
+def at_exit() -> None:
     _call(publishing_at_exit)
     for connected, disconnect in list(disconnecting_at_exit.items()):
         disconnect(connected)
 
 
-atexit.register(_at_exit)
+atexit.register(at_exit)
 os.register_at_fork(before=partial(_call, closing_before_fork))
 os.register_at_fork(before=partial(_call, stopping_before_fork))

@@ -51,9 +51,11 @@ def _ask(start: Start) -> str:
 
 def _answer(start: Start) -> str:
     """Imports the application and returns its broker URL. Runs in the short-lived process."""
-    from postroom.core.executor.executor import declare
+    from postroom.core.executor.executor import load
+    from postroom.core.runtime.runtime import settings
 
-    return declare(start).broker
+    load(start)
+    return settings().broker
 
 
 if __name__ == "__main__":

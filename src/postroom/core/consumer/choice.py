@@ -34,6 +34,7 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
         if not shared:
             raise DeclarationError("every queue is declared dedicated=True: run each by process_queue --queue Q")
         return shared
+    choice = declared.startup.queues or choice
     for name in choice:
         if name not in known:
             if name in declared.without_worker:

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.retry import restart_delay
 from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.system.background_tasks import BackgroundTasks
@@ -23,6 +22,7 @@ from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked, without_login
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
+from postroom.core.runtime.extension import PoolFlags
 from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 
@@ -39,7 +39,7 @@ from .log import Log, name
 from .metrics import MetricsWriter
 from .other_projects import look_for_other_projects
 from .placement import Placement
-from .pool_size import PoolSize
+from .pool_size import shared_size
 from .schedule_publisher import Schedules
 from .status import Status
 from .systemd import Systemd
@@ -61,7 +61,7 @@ class Options(Struct, frozen=True):
     """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown; with
     None they get the default, or any time if their queue ``delays_shutdown``. ``kill_after`` is the seconds between
     the soft and the hard time limit. ``each`` prints a line for every event.
-    ``health`` is the address of the health endpoint. ``pool`` is the size of the pool that all queues share, if there
+    ``health`` is the address of the health endpoint. ``pool`` sizes the pool that all queues share, if there
     is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
     nothing is ready or running."""
 
@@ -73,7 +73,7 @@ class Options(Struct, frozen=True):
     health: tuple[str, int] | None
     log: LogStyle
     kill_after: float
-    pool: PoolSize | None
+    pool: PoolFlags
     forks: bool
     until_empty: bool = False
 
@@ -102,7 +102,9 @@ async def consume(options: Options, watch: Watch) -> int:
         # ignore until the code is loaded.
         loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
     named = options.queues if isinstance(options.queues, list) else []
-    start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named)
+    start = Start(
+        options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named, options.pool
+    )
     executors = Executors(
         start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
     )
@@ -177,9 +179,9 @@ class Consumer:
         deliveries = self._deliveries = Deliveries(
             self._broker, loop, own_name, consumer_log, self._hooks, executors, lambda: self._status.reports()
         )
-        self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
+        self._pools = Placement(executors, deliveries, shared_size(options.pool), self._choose, self._serves)
         self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
-        self._announcer = Announcer(executors) if declared.announces else None
+        self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
         self._status: Status = Status(
@@ -228,19 +230,19 @@ class Consumer:
         self._watchdog.begin()
         health.check = self._status.healthy
         systemd.notify("READY=1")
-        self._announce("ready")
+        self._announcer.announce("ready")
         background.start(systemd.beat(self._status.healthy))
         if until_empty:
             background.start(self._stop_when_empty())
         await self._stop.asked.wait()
         systemd.notify("STOPPING=1")
-        self._announce("stopping")
+        self._announcer.announce("stopping")
         self._status.stopping = True
         health.check = None
         background.cancel()
         await self._drain()
-        self._announce("stopped")
-        if self._announcer is not None and not self._stop.at_once.is_set():
+        self._announcer.announce("stopped")
+        if not self._stop.at_once.is_set():
             await self._announcer.finish()
         return 1 if self._stop.failed else 0
 
@@ -249,10 +251,6 @@ class Consumer:
         if problem := await until_empty.wait():
             self._stop.give_up(problem)
         self._stop.asked.set()
-
-    def _announce(self, moment: ConsumerMoment) -> None:
-        if self._announcer is not None:
-            self._announcer.announce(moment)
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
@@ -303,7 +301,7 @@ class Consumer:
             self._deliveries.unsubscribe(queue)
         for executor in self._executors.all:
             if executor.ready:
-                executor.end()
+                executor.end(shutdown=True)
             else:
                 executor.kill()
         deadline = time.monotonic() + grace

@@ -7,6 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import count
 from typing import Any, Final
 
 from postroom.base.databases.connections import ConnectionPool
@@ -82,6 +83,7 @@ class ExecutorPool:
         self._quarantine = Quarantine(self, executors, deliveries)
         self._members: list[ExecutorProcess] = []
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
+        self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # each waits for the exit of its key
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -105,6 +107,10 @@ class ExecutorPool:
     def _missing(self) -> bool:
         return len(self._members) - len(self._retiring) < self._size.processes
 
+    @property
+    def _is_process_pool(self) -> bool:
+        return any(queue.policy.process_pool for queue in self.declarations)
+
     def _can_run(self, queue: QueueState) -> bool:
         """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
         able = (executor for executor in self._members if executor.able)
@@ -127,9 +133,41 @@ class ExecutorPool:
     def start_one(self, alone: bool = False) -> ExecutorProcess:
         """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
         # After a failed start the application is imported again, because its files may have been corrected.
-        executor = self._executors.start(None if self._start_failed else self._template, alone=alone)
+        imports, queues = self._start_failed, None
+        if self._template.has_main and self._is_process_pool:
+            imports = False
+        elif self._template.has_main:  # these queues must neither repeat its startup nor share its connections
+            imports, queues = imports or self._template.is_unsafe, self.names
+        executor = self._executors.start(None if imports else self._template, alone=alone, queues=queues)
+        taken = {member.index for member in self._members if member not in self._retiring}
+        executor.index = next(index for index in count() if index not in taken)
         executor.listen(self._received, self._died)
         return executor
+
+    def _declared(self, executor: ExecutorProcess, declared: Declared) -> None:
+        """Has a new executor serve, unless it must replace the main process or wait for its predecessor."""
+        if executor.process is not None and not self.stopping:
+            if not executor.alone and self._executors.make_main(executor, declared, self._template):
+                log.warning("the main process had ended, so the application was imported and started again")
+                self._members.remove(executor)
+                self.start()
+                return
+            if not self._start_failed and (declared.startup.main_process or not self._template.has_main):
+                self._executors.make_template(executor, declared, self._template)
+        if (predecessor := self._predecessor(executor)) is None:
+            self._serve_in(executor)
+        else:
+            self._successors[predecessor] = executor
+            self._retiring[predecessor] = True
+            self._end_replaced()
+
+    def _predecessor(self, executor: ExecutorProcess) -> ExecutorProcess | None:
+        """Returns the retiring executor that must exit first, because it may hold a port or a device that belongs to
+        their index. One that runs several events at a time is not awaited, since a long one would stall the rest."""
+        is_serial = self._size.threads == 1 and not any(queue.kind.is_async for queue in self.declarations)
+        if executor.alone or not is_serial or not self._is_process_pool:
+            return None
+        return next((each for each in self._retiring if each.index == executor.index), None)
 
     def _serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
@@ -201,9 +239,7 @@ class ExecutorPool:
                 self._log.logged(message)
                 return
             case Declared():
-                if executor.process is not None and not self._start_failed and not self.stopping:
-                    self._executors.make_template(executor, message, self._template)
-                self._serve_in(executor)
+                self._declared(executor, message)
             case Ready(pools):
                 if not self.first_start.done():
                     self._compare_with(pools)
@@ -220,9 +256,9 @@ class ExecutorPool:
 
     def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
         number = len(outcome.places)
+        executor.memory = max(executor.memory, outcome.memory)
         self._settlement.settle(executor.take(outcome.places), outcome)
         executor.done[outcome.queue] += number
-        executor.memory = outcome.memory
         queue = self._deliveries.queues[outcome.queue]
         queue.measured(outcome.seconds, number)
         self._dispatcher.ran(queue, outcome.seconds)
@@ -472,7 +508,7 @@ class ExecutorPool:
         if executor.alone:
             if spent and not executor.events:
                 executor.end()
-        elif spent or (executor.memory and any(_is_over_memory(executor, each) for each in self.declarations)):
+        elif spent or (executor.memory and any(map(executor.is_over_memory, self.declarations))):
             self._retire(executor)
 
     def _retire(self, executor: ExecutorProcess) -> None:
@@ -496,6 +532,8 @@ class ExecutorPool:
             self._members.remove(executor)
             self._loops.pop(executor, None)
             self._retiring.pop(executor, None)
+            if (successor := self._successors.pop(executor, None)) is not None and not successor.stopping:
+                self._serve_in(successor)
         for queue in self._deliveries.queues.values():
             if queue.former is executor:
                 queue.former = None
@@ -526,10 +564,6 @@ class ExecutorPool:
         elif self._missing:
             self._timers.at(f"start {len(self._members)}", delay, self.start)
         self.feed()
-
-
-def _is_over_memory(executor: ExecutorProcess, queue: QueueDeclaration) -> bool:
-    return queue.recycle_memory is not None and executor.memory >= queue.recycle_memory
 
 
 def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:

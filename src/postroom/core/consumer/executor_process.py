@@ -112,6 +112,8 @@ class ExecutorProcess:
         self.alone = alone
         self.shared = False  # its workers share several threads, so none has the main thread
         self.serves = serves
+        self.index = 0  # its number in its pool
+        self.is_announcing = False  # it cannot fork meanwhile
         self.ready = False
         self.stopping = False
         self.done: Counter[str] = Counter()  # the events that it has run, by queue
@@ -161,17 +163,22 @@ class ExecutorProcess:
         self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
         self._recycling = [queue for queue in queues if queue.recycle_events is not None]
         self.load = {queue.name: 0 for queue in queues}
-        self.send(Serve(list(self.queues), threads))
+        self.send(Serve(list(self.queues), threads, self.index))
 
     # Its events
 
     def allowance(self, queue: QueueDeclaration) -> int:
-        """Returns how many more events of the queue the executor may get, given ``recycle_events`` and the size of
-        the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
+        """Returns how many more events of the queue the executor may get, given the limits for recycling and the size
+        of the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
+        if self.memory and queue.policy.process_pool and self.is_over_memory(queue):
+            return 0
         places = PLACES - 1 - len(self.events)
         if queue.kind.is_batch and places < queue.batch_size:
             return 0
         return places if queue.recycle_events is None else min(places, self._left(queue))
+
+    def is_over_memory(self, queue: QueueDeclaration) -> bool:
+        return queue.recycle_memory is not None and self.memory >= queue.recycle_memory
 
     def is_spent(self, ran: QueueDeclaration) -> bool:
         """Returns whether ``recycle_events`` calls for a new executor: its finished events plus those that it holds
@@ -408,13 +415,13 @@ class ExecutorProcess:
         executor then finishes its events, and one of them may crash it."""
         return self.stopping and self.killed and not self.overdue
 
-    def end(self) -> None:
+    def end(self, shutdown: bool = False) -> None:
         """Tells the executor to finish its running events and exit. If a thread of the application keeps it alive
-        after its last event and the grace period, it is killed."""
+        after its last event and the grace period, it is killed. With ``shutdown``, the consumer stops too."""
         if self.stopping:
             return
         self.stopping = True
-        self.send(Stop())
+        self.send(Stop(shutdown))
         self._limit_exit()
 
     def _limit_exit(self) -> None:

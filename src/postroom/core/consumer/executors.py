@@ -1,7 +1,8 @@
 """Starts and reaps the executors of a consumer.
 
 An executor either imports the application itself, or is forked from a *template*: an idle copy of an executor, made
-right after its import.
+right after its import. If an extension asks for a *main process*, the process that has imported the application is
+itself the template, so that the threads which it has started keep running.
 """
 
 import asyncio
@@ -10,6 +11,8 @@ import os
 import signal
 from collections.abc import Callable
 from typing import Final
+
+from msgspec import structs
 
 from postroom.base.policy.blame import how_it_ended
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
@@ -35,11 +38,12 @@ class Template:
     def __init__(self) -> None:
         self.process: ExecutorProcess | None = None
         self.is_impossible = False  # the reason has been logged
+        self.has_main = False  # an extension has asked for a main process, in either role
+        self.is_unsafe = False  # only the queues with ``process_pool`` are written for a fork of it
 
-    def discard(self) -> None:
-        if self.process is not None:
-            self.process.kill()
-            self.process = None
+    @property
+    def is_alive(self) -> bool:
+        return self.process is not None and self.process.status is None
 
 
 class Executors:
@@ -63,22 +67,52 @@ class Executors:
         self.on_update = on_update
         self.template = Template()
         """The template of the code that is being served."""
+        self._main: ExecutorProcess | None = None
         self._any_started = False
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
-    def start(self, template: Template | None = None, serves: bool = True, alone: bool = False) -> ExecutorProcess:
-        """Starts an executor: by a fork if there is a template, and otherwise as a new process. For ``serves`` and
-        ``alone``, see ``ExecutorProcess``."""
+    @property
+    def main(self) -> ExecutorProcess | None:
+        """The main process, if one is alive. After a reload it is still the first one, which forks no more."""
+        return self._main if self._main is not None and self._main.status is None else None
+
+    def start(
+        self,
+        template: Template | None = None,
+        serves: bool = True,
+        alone: bool = False,
+        queues: list[str] | None = None,
+    ) -> ExecutorProcess:
+        """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
+        for ``queues`` if they are given. For ``serves`` and ``alone``, see ``ExecutorProcess``."""
         executor = self._add(serves, alone)
         parent = None if template is None else template.process
         if parent is None or not self._fork(executor, parent, is_template=False):
-            executor.spawn(self._start)
+            executor.spawn(self._start if queues is None else structs.replace(self._start, queues=queues))
         return executor
+
+    def make_main(self, executor: ExecutorProcess, declared: Declared, template: Template) -> bool:
+        """Makes the executor itself the process of ``template``, if an extension asks for that, the template has no
+        live process, and forking is possible. Returns whether it did, in which case the executor serves no queues."""
+        is_wanted = declared.startup.main_process == "parent" and self._start.forks and not template.is_alive
+        if not is_wanted or not prctl(PR_SET_CHILD_SUBREAPER, 1):
+            return False
+        executor.serves = False
+        executor.listen(lambda *_: None, lambda *_: None)
+        template.process, template.is_unsafe = executor, bool(declared.fork_obstacle)
+        self._main = self.main or executor
+        return True
+
+    def discard(self, template: Template) -> None:
+        """Kills the template's process, unless it is the main process."""
+        if template.process is not None and template.process is not self._main:
+            template.process.kill()
+            template.process = None
 
     def make_template(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
         """Forks the executor and stores the copy in ``template``, unless that has a live process, or forking is
         turned off or unsafe. The executor must not yet have been told what to serve."""
-        if not self._start.forks or (template.process is not None and template.process.status is None):
+        if not self._start.forks or template.is_alive:
             return
         obstacle = declared.fork_obstacle
         if not obstacle and not prctl(PR_SET_CHILD_SUBREAPER, 1):
@@ -99,7 +133,12 @@ class Executors:
 
     def _fork(self, executor: ExecutorProcess, parent: ExecutorProcess, is_template: bool) -> bool:
         def check() -> None:
-            if executor.status is None and not executor.pid:
+            if executor.status is not None or executor.pid:
+                return
+            if parent.is_announcing:
+                log.warning("no executor can start until the application's hooks in the main process have returned")
+                self._loop.call_later(FORK_TIMEOUT, check)
+            else:
                 parent.kill()
 
         if not executor.fork(parent, is_template):

@@ -13,14 +13,14 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
-from postroom.base.policy.report import ConsumerMoment
 from postroom.base.system.child_processes import handle_signal
 from postroom.base.system.endpoint import serve
 from postroom.base.system.threads import in_background
 from postroom.core.executor.callers_loop import CallersLoop
-from postroom.core.executor.executor import announce, around_serving, before_serving, declare, drain_unused_outbox
+from postroom.core.executor.executor import announce_and_log, around_serving, drain_unused_outbox, load, start_up
 from postroom.core.executor.protocol import Start
 from postroom.core.relay.until_empty import drain_outboxes
+from postroom.core.runtime.extension import PoolFlags
 from postroom.core.runtime.runtime import new_broker
 from postroom.core.runtime.worker_loop import current_loop
 
@@ -48,8 +48,9 @@ def run(
     With ``until_empty``, it also stops when nothing is ready or running. Raises PostroomError if the consumer cannot
     start."""
     named = queues if isinstance(queues, list) else []
-    declared = declare(Start(app, flags, [], True, queues=named))
-    before_serving(named)
+    start = Start(app, flags, [], True, queues=named, pool=PoolFlags(processes=1))
+    load(start)
+    declared = start_up(start)
     if declared.broker_warning:
         logging.getLogger("postroom").error("%s", declared.broker_warning)
     serving = chosen(declared, queues)
@@ -83,14 +84,14 @@ def run(
         waiting = UntilEmpty(broker, consumer.deliveries, schedules, _drain_outboxes).wait()
         emptying = asyncio.run_coroutine_threadsafe(waiting, loop)
         emptying.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
-    _announce("ready")
+    announce_and_log("ready")
     with surrounding:
         consumer.run()
         problem = "" if emptying.cancel() else emptying.result()
         if problem:
             logging.getLogger("postroom").error("%s", problem)
-        _announce("stopping")
-    _announce("stopped")
+        announce_and_log("stopping")
+    announce_and_log("stopped")
     writing.cancel()
     wait(schedules.stop())
     wait(metrics.finish())
@@ -101,8 +102,3 @@ def run(
 
 async def _drain_outboxes(queues: list[str]) -> str:
     return await asyncio.wrap_future(in_background(partial(drain_outboxes, queues)))
-
-
-def _announce(moment: ConsumerMoment) -> None:
-    for error in announce(moment):
-        logging.getLogger("postroom").error("%s", error)

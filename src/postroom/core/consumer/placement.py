@@ -56,13 +56,14 @@ class Placement:
             self._reloading.cancel()
         for pool in self._serving:
             pool.stop()
-        self._executors.template.discard()
+        if not self._executors.template.has_main:  # otherwise a process for hooks would repeat the startup
+            self._executors.discard(self._executors.template)
 
     def _form(
         self, queues: list[QueueDeclaration], first: ExecutorProcess, declared: Declared, template: Template
     ) -> list[ExecutorPool]:
         """Creates, starts and returns the pools for these queues. The first pool adopts the executor ``first``, from
-        which ``template`` is forked if further executors will be needed."""
+        which ``template`` is forked if further executors will be needed, unless it becomes the main process."""
         pools: list[ExecutorPool] = []
 
         def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
@@ -93,9 +94,11 @@ class Placement:
             add(group, size)
         # A single executor is not worth the memory of a template, until it has to be replaced.
         recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
-        if recycles or declared.announces or sum(size.processes for _, size in groups) > 1:
+        template.has_main = declared.startup.main_process is not None
+        is_parent = self._executors.make_main(first, declared, template)
+        if recycles or declared.startup.announces or sum(size.processes for _, size in groups) > 1:
             self._executors.make_template(first, declared, template)
-        pools[0].start(first)
+        pools[0].start(None if is_parent else first)
         for pool in pools[1:]:
             pool.start()
         return pools
@@ -103,8 +106,12 @@ class Placement:
     def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
         """Returns the queues and the size of each pool."""
         size, shared, groups = self._size, [], []
+        threads = max((queue.policy.pool_threads or 0 for queue in queues), default=0)
+        if size is not None and threads:
+            size = PoolSize(1, threads)
         if size is None and (pooled := [queue for queue in queues if queue.policy.process_pool]):
-            groups.append((pooled, PoolSize(max(queue.policy.pool_size or cores() for queue in pooled), 1)))
+            processes = max(queue.policy.pool_size or cores() for queue in pooled)
+            groups.append((pooled, PoolSize(1, threads) if threads else PoolSize(processes, 1)))
             queues = [queue for queue in queues if not queue.policy.process_pool]
         for queue in queues:
             fits = _is_small(queue) if size is None else not queue.dedicated or len(queues) == 1
@@ -125,7 +132,7 @@ class Placement:
         for pool in old:
             for executor in pool.stop():
                 executor.end()
-        self._executors.template.discard()
+        self._executors.discard(self._executors.template)
         self._executors.template = template
         declarations = [declaration for pool in fresh for declaration in pool.declarations]
         self._deliveries.serve(declarations)
@@ -158,7 +165,7 @@ class Placement:
             for pool in fresh:
                 for executor in pool.stop():
                     executor.kill()
-            template.discard()
+            self._executors.discard(template)
             if isinstance(error, asyncio.CancelledError):
                 raise
             if not isinstance(error, Updated):

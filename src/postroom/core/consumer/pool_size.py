@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import WorkerKind
+from postroom.core.runtime.extension import PoolFlags
 
 
 class Bounds(Struct, frozen=True):
@@ -64,6 +65,12 @@ class PoolSize(Struct, frozen=True):
             return PoolSize(processes, self.threads)
         # Async workers use no threads, but the pool's number of them is their default concurrency.
         return PoolSize(processes, self.threads * self.processes // processes)
+
+
+def shared_size(flags: PoolFlags) -> PoolSize | None:
+    """Returns the size of the pool that all queues share, or None if the command asks for no such pool."""
+    processes = flags.processes or flags.concurrency
+    return PoolSize(processes or flags.cores, flags.threads or 1) if processes or flags.threads else None
 
 
 def cores(root: Path = Path("/")) -> int:

@@ -23,7 +23,7 @@ from postroom.brokers.connect import may_join_transactions
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.worker import BatchWorker, Worker
-from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.extension import Extension, Startup
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current, override, settings
 from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
@@ -76,13 +76,12 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     restore_python_path()
     log = worker_log.log_to_stderr(start.log)
     try:
-        declared = declare(start)
+        current().extensions.awaits_startup = True
+        load(start)
         log.imported()
-        declared.announces = before_serving(start.queues)
+        declared = start_up(start)
         if start.forks:
-            for extension in current().extensions.select(Extension.before_fork):
-                extension.before_fork()
-            declared.fork_obstacle = fork.obstacle((sock_fd, scoreboard_fd))
+            declared.fork_obstacle = _prepare_fork(channel)
         channel.send(declared)
     except PostroomError as error:
         channel.send(StartFailed(str(error)))
@@ -96,14 +95,39 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
 def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.WorkerLog) -> None:
     """Forks as often as the consumer asks, and then runs workers or hooks until it is told to stop. Each forked
     process continues here."""
-    while isinstance(message := next(channel.inbox), Fork):
-        channel = _forked(channel, message, declared, start)
+    while isinstance(message := next(channel.inbox), Fork | Announce):
+        if isinstance(message, Fork):
+            channel = _forked(channel, message, declared, start)
+        else:
+            errors = announce(message.moment)
+            if start.forks:  # the hooks may have opened connections
+                declared.fork_obstacle = _prepare_fork(channel)
+            channel.send(HooksDone(errors))
     channel.expects_fork = False
     current_loop.set(loop := WorkerLoop())
     with closing(loop), ExitStack() as stops:
         started, threads = _started(chain([message], channel.inbox), channel, log, stops)
+        if declared.startup.main_process == "executor" and any(runner.policy.process_pool for runner, _ in started):
+            announce_and_log("ready")
+            channel.inbox = _announcing_shutdown(channel.inbox, stops)
         if started:
             _serve(started, threads, channel, log)
+
+
+def _announcing_shutdown(inbox: Iterator[Any], stops: ExitStack) -> Iterator[Any]:
+    """Yields the messages of ``inbox``, and tells the extensions if one says that the consumer shuts down."""
+    for message in inbox:
+        if isinstance(message, Stop) and message.shutdown:
+            announce_and_log("stopping")
+            stops.callback(announce_and_log, "stopped")
+        yield message
+
+
+def _prepare_fork(channel: "Channel") -> str:
+    """Has the extensions close their connections. Returns why a fork is still unsafe, or "" if it is safe."""
+    for extension in current().extensions.select(Extension.before_fork):
+        extension.before_fork()
+    return fork.obstacle(channel.descriptors)
 
 
 def _serve(started: list[Started], threads: int | None, channel: "Channel", log: worker_log.WorkerLog) -> None:
@@ -122,7 +146,8 @@ class Channel:
     the consumer is gone. ``received`` are the descriptors that have come with a ``Fork``."""
 
     def __init__(self, sock_fd: int, scoreboard_fd: int) -> None:
-        for fd in (sock_fd, scoreboard_fd):
+        self.descriptors = sock_fd, scoreboard_fd
+        for fd in self.descriptors:
             os.set_inheritable(fd, False)
         self._sock = socket.socket(fileno=sock_fd)
         self._sock.setblocking(True)  # the application may have set a default timeout
@@ -164,6 +189,8 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
             os.close(fd)
         return channel
     channel.close()
+    if declared.fork_obstacle:
+        fork.skip_inherited_cleanup()
     for number, handler in handlers.items():
         if signal.getsignal(number) is not handler:  # a fork removes Postroom's handlers
             signal.signal(number, handler)
@@ -203,16 +230,31 @@ def _bind_to_consumer() -> None:
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def declare(start: Start) -> Declared:
-    """Imports the application. Returns its queues and where the broker is. Raises DeclarationError for a declaration
-    that cannot work here, and whatever the import raises."""
+def load(start: Start) -> None:
+    """Imports the application. Raises DeclarationError if it cannot work here, and whatever the import raises."""
     override(**start.flags)
     discovery.load(start.app)
     current().configuration.keep_folder()
     refuse_gevent()
+
+
+def start_up(start: Start) -> Declared:
+    """Lets the extensions prepare the imported application for a consumer. Returns its queues and where the broker
+    is. Raises DeclarationError for a declaration that cannot work here."""
+    extensions, startup = current().extensions, Startup(list(start.queues))
+    extensions.awaits_startup = False
+    for extension in extensions.select(Extension.on_startup):
+        extension.on_startup(startup, start.pool)
+    declared = _declare(startup)
+    for extension in extensions.select(Extension.before_serving):
+        extension.before_serving(startup.queues or list(registry.assignments()))
+    return declared
+
+
+def _declare(startup: Startup) -> Declared:
     configured, extensions = settings(), current().extensions
     for extension in extensions.select(Extension.declare):
-        for name in start.queues:
+        for name in startup.queues:
             extension.declare(name)
     assignments = registry.assignments()
     for name, assignment in assignments.items():
@@ -229,24 +271,17 @@ def declare(start: Start) -> Declared:
         project.packages(),
         sorted(extensions.headers),
         broker_warning=unused_broker.warning(configured),
+        startup=startup,
         release=configured.release or "",
         history=configured.history_options,
         has_burial_listeners=bool(burial.listeners()),
     )
 
 
-def before_serving(named: Sequence[str]) -> bool:
-    """Calls the extensions' ``before_serving`` for the named queues, or else for all. Returns whether any extension
-    wants its ``on_consumer`` called."""
-    queues = named or list(registry.assignments())
-    wanted = [each.before_serving(queues) for each in current().extensions.select(Extension.before_serving)]
-    return any(wanted)
-
-
-def around_serving(queues: Sequence[str]) -> ExitStack:
+def around_serving(queues: Sequence[str], index: int = 0) -> ExitStack:
     """Enters the extensions' ``around_serving`` for these queues, and returns the stack that exits them."""
     extensions = current().extensions.select(Extension.around_serving)
-    return entered([partial(each.around_serving, queues) for each in extensions])
+    return entered([partial(each.around_serving, queues, index) for each in extensions])
 
 
 def announce(moment: ConsumerMoment) -> list[str]:
@@ -258,6 +293,11 @@ def announce(moment: ConsumerMoment) -> list[str]:
         except Exception as error:  # noqa: BLE001 - the consumer logs it
             errors.append(exception_text.of_start(error))
     return errors
+
+
+def announce_and_log(moment: ConsumerMoment) -> None:
+    for error in announce(moment):
+        logging.getLogger("postroom").error("%s", error)
 
 
 def refuse_gevent() -> None:
@@ -314,13 +354,10 @@ def _started(
                 errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
             channel.send(HooksDone([exception_text.of_start(error) for error in errors]))
             continue
-        if isinstance(message, Announce):
-            channel.send(HooksDone(announce(message.moment)))
-            continue
         assert isinstance(message, Serve)
         try:
             if not started:
-                stops.enter_context(around_serving(message.queues))
+                stops.enter_context(around_serving(message.queues, message.index))
             _start_lifespans(lifespans)
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
             channel.send(StartFailed(exception_text.of_start(error)))

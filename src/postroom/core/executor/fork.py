@@ -4,6 +4,7 @@ A fork copies only the calling thread, and shares all open files. So it is safe 
 behind that belongs to one process.
 """
 
+import atexit
 import ctypes
 import fcntl
 import gc
@@ -19,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from postroom.base.system import process_hooks
 from postroom.base.system.child_processes import PR_SET_NAME, prctl
 
 TEMPLATE_NAME: Final = b"postroom-templ"
@@ -139,9 +141,7 @@ def fork(template: bool, foreground: bool) -> bool:
 
     The copy's parent exits at once. So the consumer adopts the copy, and learns of its exit as of any executor's.
     """
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(AttributeError, OSError, ValueError):  # the application may have closed or replaced it
-            stream.flush()
+    _flush_streams()
     gc.freeze()  # a collection writes to each object that it looks at, which would copy its page of memory
     if pid := os.fork():
         _wait(pid)
@@ -162,6 +162,27 @@ def fork(template: bool, foreground: bool) -> bool:
         time.sleep(0.0002)
     _renew_state()
     return True
+
+
+def skip_inherited_cleanup() -> None:
+    """Makes this copy exit without the ``atexit`` handlers and finalizers of its original, which would delete what
+    other processes still use. Handlers that are registered later do run, because Python calls them first."""
+
+    def leave() -> None:
+        try:
+            process_hooks.at_exit()
+            logging.shutdown()
+            _flush_streams()
+        finally:
+            os._exit(int(hasattr(sys, "last_value")))  # it is set by an unhandled exception
+
+    atexit.register(leave)
+
+
+def _flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(AttributeError, OSError, ValueError):  # the application may have closed or replaced it
+            stream.flush()
 
 
 def _wait(pid: int) -> None:

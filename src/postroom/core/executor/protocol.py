@@ -27,7 +27,7 @@ from postroom.base.wire.message import Message
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
-from postroom.core.runtime.extension import QueuePolicy
+from postroom.core.runtime.extension import PoolFlags, QueuePolicy, Startup
 
 SOFT_LIMIT = signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because
@@ -38,7 +38,7 @@ STACKS = signal.SIGUSR1
 which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
 
-PROTOCOL = 13
+PROTOCOL = 14
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -57,6 +57,7 @@ class Start(Struct, tag=1, array_like=True):
     protocol: int = 1
     forks: bool = False
     queues: list[str] = []
+    pool: PoolFlags = PoolFlags()
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -88,8 +89,7 @@ class Declared(Struct, tag=2, array_like=True):
     A built-in extension must record a new dead letter if its queue is in ``on_buried``, or if it has one of
     ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
     ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
-    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. With
-    ``announces``, an extension wants every ``Announce``."""
+    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -102,7 +102,7 @@ class Declared(Struct, tag=2, array_like=True):
     on_buried_headers: list[str] = []
     fork_obstacle: str = ""
     broker_warning: str = ""
-    announces: bool = False
+    startup: Startup = msgspec.field(default_factory=Startup)
     release: str = ""
     history: HistoryOptions = HistoryOptions()
     has_burial_listeners: bool = False
@@ -127,10 +127,12 @@ class Unable(Struct, tag=13, array_like=True):
 
 
 class Serve(Struct, tag=4, array_like=True):
-    """Down: the queues that this executor serves, and the most threads that their synchronous workers share."""
+    """Down: the queues that this executor serves, the most threads that their synchronous workers share, and its
+    number in its pool."""
 
     queues: list[str]
     threads: int | None
+    index: int = 0
 
 
 class Fork(Struct, tag=19, array_like=True):
@@ -218,7 +220,9 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
 
 
 class Stop(Struct, tag=9, array_like=True):
-    """Down: start no more events, finish the running ones, and exit."""
+    """Down: start no more events, finish the running ones, and exit. With ``shutdown``, the consumer stops too."""
+
+    shutdown: bool = False
 
 
 class GaveBack(Struct, tag=10, array_like=True):

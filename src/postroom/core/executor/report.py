@@ -45,6 +45,10 @@ class OutcomeReport:
         self.waiting = SimpleQueue() if waiting is None else waiting
         self.measures_memory = measures_memory
         self.errors = errors
+        self.is_over_memory = False
+        """Whether this process must start no further event of the queue, because of its ``recycle_memory``."""
+        self._memory_limit = runner.options.recycle_memory if runner.policy.process_pool else None
+        self._peak = 0
         self.runner = runner
         self.scoreboard = scoreboard
         self._send = self._send_now = send
@@ -68,6 +72,8 @@ class OutcomeReport:
         """Reports the outcome of one event: its ``error``, its ``reply``, or plain success, which may be buffered
         unless ``idle``. A recalled event is given back instead. ``started`` is a monotonic time."""
         seconds, place = time.monotonic() - started, item.place
+        if self._memory_limit and not isinstance(error, Recalled) and self._memory() >= self._memory_limit:
+            self.is_over_memory = idle = True
         if error is not None:
             if isinstance(error, Recalled):
                 self._send(GaveBack([place]))
@@ -151,7 +157,9 @@ class OutcomeReport:
         return Done(self.runner.name, places, seconds, self._memory(), reply)
 
     def _memory(self) -> int:
-        return peak() if self.measures_memory else 0
+        if self.measures_memory:
+            self._peak = max(peak(), self._peak)  # the kernel's figure is approximate, and may fall slightly
+        return self._peak
 
 
 def peak() -> int:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from .consume import Job, consume_batch, consume_one, items_of
+from .failure import Recalled
 from .own_thread import OwnThread
 from .protocol import Item, Scoreboard
 from .report import OutcomeReport
@@ -121,6 +122,8 @@ class QueueThreads:
             thread.job = job
             if isinstance(job, list):
                 consume_batch(report, job, slot)
+            elif report.is_over_memory:
+                report.settle(job, Recalled(), None, 0.0, True)
             else:
                 consume_one(report, job, slot, not jobs)
 

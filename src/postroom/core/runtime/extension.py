@@ -18,7 +18,7 @@ Where several extensions surround something, the first one is the outermost. ``e
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct
 
@@ -66,15 +66,40 @@ class PlannedSchedule(Struct):
     event: str = ""
 
 
+class PoolFlags(Struct, frozen=True):
+    """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``."""
+
+    processes: int | None = None
+    threads: int | None = None
+    concurrency: int | None = None
+    cores: int = 1
+
+
+class Startup(Struct):
+    """How a consumer starts, which ``Extension.on_startup`` may change."""
+
+    queues: list[str] = []
+    """The queues to serve. It is empty if the command names none."""
+    main_process: Literal["parent", "executor"] | None = None
+    """The role of the process that has imported the application, if the queues with ``process_pool`` depend on what
+    it has started. As their ``parent`` it runs no events, and forks their executors whether or not that seems safe.
+    Otherwise it is their only ``executor``. In both roles it calls ``on_consumer``."""
+    announces: bool = False
+    """``on_consumer`` must be called."""
+
+
 class QueuePolicy(Struct, frozen=True, kw_only=True):
     """How a consumer runs a queue, beyond the options of ``assign_queue``. Only an extension can set these
     properties. Each is independent of the others, and the defaults are those of an ordinary queue."""
 
     process_pool: bool = False
     """The queue shares one pool of single-threaded executors with the other queues that have this property, unless
-    the command sizes the pool. It may occupy the whole pool, however long its events take."""
+    the command sizes the pool. It may occupy the whole pool, however long its events take. An executor gets no
+    event beyond its ``recycle_memory``, and its successor starts to serve only after it has exited."""
     pool_size: int | None = None
     """The number of executors in that pool, by default one for each core. The largest size of its queues holds."""
+    pool_threads: int | None = None
+    """If set, that pool is one executor with so many threads, whatever size the command gives it."""
     recycle_counts_all: bool = False
     """``recycle_events`` counts the events of all queues in an executor, not only those of this queue."""
     delays_shutdown: bool = False
@@ -109,6 +134,10 @@ class Extension:
 
     # In a process that runs workers
 
+    def on_startup(self, startup: Startup, flags: PoolFlags) -> None:
+        """Prepares a process that has imported the application for a consumer, before its queues and their options
+        are read. It may change ``startup``."""
+
     def declare(self, queue: str) -> None:
         """Assigns a worker to a queue that the command names and that has none, if it belongs to this extension."""
 
@@ -116,18 +145,17 @@ class Extension:
         """Returns how a consumer runs the queue, if it belongs to this extension and is not run like any other."""
         return None
 
-    def before_serving(self, queues: Sequence[str]) -> bool:
-        """Prepares a process that has imported the application for a consumer of these queues. Executors may then be
-        forked from it. Returns whether ``on_consumer`` must be called."""
-        return False
+    def before_serving(self, queues: Sequence[str]) -> None:
+        """Inspects the queues of a consumer once they are declared, before any executor is forked."""
 
-    def around_serving(self, queues: Sequence[str]) -> AbstractContextManager[object]:
-        """Returns a context manager that surrounds the work of an executor for these queues."""
+    def around_serving(self, queues: Sequence[str], index: int) -> AbstractContextManager[object]:
+        """Returns a context manager that surrounds the work of an executor for these queues. ``index`` is its number
+        in its pool, from 0, which passes to its successor."""
         return nullcontext()
 
     def on_consumer(self, moment: ConsumerMoment) -> None:
-        """Reacts to the consumer being ready, stopping or stopped. It is called once for each moment, in a process
-        that runs no workers."""
+        """Reacts to the consumer being ready, stopping or stopped. It is called once for each moment, in the main
+        process if there is one, and otherwise in a process that runs no workers."""
 
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""

@@ -47,6 +47,8 @@ class Extensions:
         """The names to select whenever an event is cancelled or erased."""
         self.installed = list(installed)
         self.integrations = integrations
+        self.awaits_startup = False
+        """Whether the application is being imported for a consumer, so that ``on_startup`` will follow."""
         self._catalog = catalog
         self._by_module = {each.module: each for each in catalog if each.module is not None}
         self._loaded: dict[str, Extension] = {}
