@@ -322,3 +322,30 @@ def test_tasks_go_on_when_the_events_of_a_schedule_use_up_max_tasks_per_child(si
     simulated.consumer("--all", "-c", "1", app="tests.apps.celery_tasks")
     simulated.until(lambda: len(simulated.ns()) >= 20, seconds=25)
     assert max(Counter(effect["pid"] for effect in simulated.effects("end")).values()) <= 3
+
+
+def test_an_executor_flushes_sentry_although_it_skips_the_exit_handlers_of_the_import(local: Project) -> None:
+    source = """
+        import atexit, sentry_sdk
+
+        class Buffered(sentry_sdk.Transport):
+            envelopes = []
+            capture_envelope = envelopes.append
+
+            def flush(self, *_, **__):
+                while self.envelopes:
+                    record("sent", self.envelopes.pop().get_event()["message"])
+
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Buffered, auto_enabling_integrations=False)
+        atexit.register(record, "exit", "import")
+
+        @app.task
+        def reports():
+            atexit.register(record, "exit", "task")
+            sentry_sdk.capture_message("hello")
+        """
+    shop = Shop(local, MAIN + dedent(source))
+    shop.python("reports.delay(); atexit.unregister(record)")
+    shop.run("-m", "postroom", "process_queue", "--all", "-c", "1", "--until-empty")
+    assert shop.records("sent") == [["hello"]]
+    assert shop.records("exit") == [["task"], ["import"]]
