@@ -7,6 +7,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.wire.reserved_names import records_starts
 
 ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""
@@ -43,6 +44,12 @@ class StatusQuestion(Struct, frozen=True):
 def event_question(queue: str, event: str, how: str) -> Cancel | StatusQuestion:
     """Returns the question that was sent or stored with these fields."""
     return StatusQuestion(queue, event) if how == StatusQuestion.how else Cancel(queue, event, how)
+
+
+def is_for_holder(question: Cancel | StatusQuestion) -> bool:
+    """Returns whether only the consumer that holds the event can answer. An event whose start is recorded may still
+    run in a consumer that has lost its delivery, so the request to stop it goes to all."""
+    return question.how not in (Cancelling.ANY, Cancelling.BURY) or not records_starts(question.queue)
 
 
 Question = Cancel | StatusQuestion | list[str]

@@ -10,11 +10,12 @@ from celery.utils.time import rate
 
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.wire.headers import MAX_NAME_LENGTH
+from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
 from postroom.extend import AssignQueue, Extension, PoolFlags, QueuePolicy, Startup, current
 
-from . import backend_extension, beat
+from . import backend_extension, beat, endings
 from .doctor import Doctor
 from .message import TaskMessage
 from .queues import declared, names, queue_of
@@ -99,6 +100,10 @@ class CeleryExtension(Extension):
     def on_consumer(self, moment: ConsumerMoment) -> None:
         if self._lifecycle is not None:
             self._lifecycle.announce(moment)
+
+    def record_ending(self, queue: str, message: Message) -> None:
+        if queue.startswith(CELERY_PREFIX):
+            endings.record(self.app, queue, message)
 
     def move_in(self, url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[tuple[str, int]]:
         from .move import move  # only the command needs it

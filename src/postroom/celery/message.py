@@ -101,6 +101,32 @@ def body_of(message: TaskMessage, accept: Collection[str] | None) -> tuple[Any, 
     return args, kwargs, _USUAL_CANVAS | (canvas or {})
 
 
+def request_of(message: TaskMessage, hostname: str, redelivered: bool) -> dict[str, Any]:
+    """Returns the request as Celery's worker builds it, but without the body."""
+    request, properties = headers_of(message), properties_of(message)
+    route = properties.get("delivery_info") or {}
+    request.update(
+        hostname=hostname,
+        is_eager=False,
+        properties=properties,
+        reply_to=properties.get("reply_to"),
+        correlation_id=properties.get("correlation_id"),
+        delivery_info={
+            "exchange": route.get("exchange"),
+            "routing_key": route.get("routing_key"),
+            "priority": properties.get("priority"),
+            "redelivered": redelivered,
+        },
+    )
+    return request
+
+
+def add_body(request: dict[str, Any], message: TaskMessage, accept: Collection[str] | None) -> None:
+    """Adds the arguments and the canvas to a request. Raises what ``body_of`` raises."""
+    args, kwargs, canvas = body_of(message, accept)
+    request.update(canvas, args=args, kwargs=kwargs)
+
+
 def _dumps(value: Mapping[str, Any]) -> Raw:
     return Raw(json.dumps(value, separators=(",", ":")).encode())
 

@@ -16,19 +16,19 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 from celery import Celery
-from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
 
 from postroom.base.signals import Drop
 from postroom.base.system.threads import start
+from postroom.base.wire.headers import CRASHES
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.errors import BrokerError
 from postroom.extend import Attempt, Broker, Extension, Handler, broker, current, settings
 
-from . import interrupted
-from .message import TaskMessage, body_of, headers_of
+from . import endings
+from .message import headers_of
 
 log = logging.getLogger("postroom")
 
@@ -86,7 +86,7 @@ class Revocations(Extension):
             try:
                 revoked.running.add(attempt)  # first, so that no revocation falls between the check and the run
                 if STAND_IN in attempt.messages[0].headers or revoked.has(attempt):
-                    self._announce(attempt.payload)
+                    self._announce(attempt)
                     raise Drop("it was revoked")
                 return handler(attempt)
             finally:
@@ -94,12 +94,10 @@ class Revocations(Extension):
 
         return unless_revoked
 
-    def _announce(self, message: TaskMessage) -> None:
-        task = self._app.tasks.get(message.task)
-        if task is None:
-            return
-        args, kwargs, canvas = body_of(message, prepare_accept_content(self._app.conf.accept_content))
-        interrupted.revoke(task, {**headers_of(message), **canvas, "args": args, "kwargs": kwargs}, "revoked")
+    def _announce(self, attempt: Attempt) -> None:
+        task, request = endings.describe(self._app, attempt.payload)
+        if CRASHES not in attempt.messages[0].headers or not endings.has_ended(task, request):
+            endings.revoke(task, request, "revoked")
 
 
 class _Revoked:

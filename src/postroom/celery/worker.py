@@ -1,10 +1,10 @@
 """Runs a task's event with Celery's tracer, which calls the task and handles its result, retries and canvas."""
 
+import logging
 import math
 import os
-import signal
 from datetime import datetime
-from typing import Any
+from typing import Any, NoReturn
 
 from billiard.einfo import ExceptionWithTraceback
 from celery import Celery, Task, exceptions, signals, states
@@ -16,13 +16,18 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
 from postroom.base import exception_text
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
+from postroom.base.policy import blame
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, Signal
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.extend import Attempt, current_attempt
 
-from . import async_tasks, interrupted
-from .message import TaskMessage, body_of, headers_of, properties_of
+from . import async_tasks, endings
+from .message import TaskMessage, add_body, request_of
+from .queues import MAX_RUNS
+from .tracer import Progress, build_tracer, progress
+
+log = logging.getLogger("postroom")
 
 
 class TaskFailed(Bury):
@@ -40,7 +45,6 @@ class TaskRunner:
         self._time_limit, self._soft_time_limit = app.conf.task_time_limit, app.conf.task_soft_time_limit
         self._hostname = default_nodename(None)
         self._tracers: dict[str, tuple[Task, Any]] = {}
-        self._pid = os.getpid()
 
     def run(self, message: TaskMessage) -> None:
         """Runs one task with Celery's tracer and time limits, unless it has expired or must not be repeated after a
@@ -52,69 +56,51 @@ class TaskRunner:
         hard, soft = request.get("timelimit") or (None, None)
         hard = hard or task.time_limit or self._time_limit
         soft = soft or task.soft_time_limit or self._soft_time_limit
-        if h.CRASHES in history and not interrupted.runs_again(task, request, history, hard):
+        if h.CRASHES in history and not _runs_again(task, request, history, hard):
             return
         if signals.task_received.receivers:
             signals.task_received.send(sender=None, request=Context(request, name=task.name, task_name=task.name))
         if request["expires"] and self._moment(request["expires"]) <= attempt.clock():
-            interrupted.revoke(task, request, "expired")
+            endings.revoke(task, request, "expired")
             raise Drop("it has expired")
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result
         if hard or soft:
             _limit(attempt, hard, soft)
+        run, pid = Progress(), os.getpid()
+        progress.set(run)
         try:
             _, info, _, _ = tracer(request["id"], request["args"], request["kwargs"], request)
-        except EventCancelled:
-            interrupted.revoke(task, request, "terminated", signal.SIGTERM)
-            raise
-        except exceptions.Reject as rejection:  # raised by a handler, such as on_success
-            _reject(task, request, rejection)
-        except (SystemExit, KeyboardInterrupt, MemoryError) as error:  # these would end a process of Celery's
-            if os.getpid() == self._pid:
-                lost = exceptions.WorkerLostError(f"Worker exited prematurely: {error!r}.")
-                interrupted.fail(task, request, lost)
-                raise Bury(exception_text.sentence(lost)) from error
-            raise
-        else:
-            if info is not None:
-                _settle(task, request, info)
+        except BaseException as error:
+            if os.getpid() != pid:  # the task has forked
+                raise
+            if isinstance(error, exceptions.Reject):  # raised by a handler, such as on_success
+                _reject(task, request, error)
+            if run.outcome is None:
+                if isinstance(error, EventCancelled):  # the consumer knows why, and has the ending recorded
+                    raise
+                _end_untraced(task, request, error if run.error is None else run.error)
+            info = run.outcome
+        if info is not None:
+            _settle(task, request, run.outcome or info)
 
     def _prepare(self, name: str) -> tuple[Task, Any]:
         task = self._app.tasks.get(name)
         if task is None:
             raise NeedsNewerCode(f"no task {name} is registered")
         async_tasks.make_blocking(task)
-        # Sentry's integration replaces this function, so it is looked up now.
-        task.__trace__ = trace.build_tracer(name, task, self._app.loader, self._hostname, app=self._app)
+        task.__trace__ = build_tracer(self._app, task, self._hostname)
         return self._tracers.setdefault(name, (task, task.__trace__))
 
     def _request(self, task: Task, message: TaskMessage, history: Headers) -> dict[str, Any]:
         """Returns the request as Celery's worker builds it. If the body is not allowed or unreadable, it stores the
         task's failure and raises Bury. ``history`` has the headers of the event."""
-        request, properties = headers_of(message), properties_of(message)
+        request = request_of(message, self._hostname, _is_redelivered(history))
         try:
-            args, kwargs, canvas = body_of(message, self._accept)
+            add_body(request, message, self._accept)
         except (ContentDisallowed, DecodeError) as error:
-            interrupted.fail(task, request, error)
+            _fail(task, request, error)
             advice = ": add it to accept_content" if isinstance(error, ContentDisallowed) else ""
             raise Bury(exception_text.sentence(error) + advice) from error
-        route = properties.get("delivery_info") or {}
-        request.update(canvas)
-        request.update(
-            args=args,
-            kwargs=kwargs,
-            hostname=self._hostname,
-            is_eager=False,
-            properties=properties,
-            reply_to=properties.get("reply_to"),
-            correlation_id=properties.get("correlation_id"),
-            delivery_info={
-                "exchange": route.get("exchange"),
-                "routing_key": route.get("routing_key"),
-                "priority": properties.get("priority"),
-                "redelivered": _is_redelivered(history),
-            },
-        )
         return request
 
     def _moment(self, text: str) -> float:
@@ -126,6 +112,68 @@ def _is_redelivered(history: Headers) -> bool:
     if h.GENERATION in history:
         return h.CRASHES in history or h.number(history, h.GENERATION) > h.number(history, h.PUT_OFF)
     return h.CRASHES in history
+
+
+def _runs_again(task: Task, request: dict[str, Any], history: Headers, time_limit: float | None) -> bool:
+    """Returns whether a task runs again after its process has died. Returns False if it had succeeded, or after
+    publishing its retry as a new event. If it must not be repeated, this stores its failure and raises Bury.
+    ``history`` has the headers of its event."""
+    how = h.text(history, h.LAST_ERROR)
+    overdue = how.endswith(blame.OVERDUE)
+    lost = exceptions.WorkerLostError(f"Worker exited prematurely: {how}.")
+    error = exceptions.TimeLimitExceeded(time_limit) if overdue else lost
+    if endings.has_ended(task, request, [states.SUCCESS]):
+        return False
+    if overdue:
+        repeatable = not getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
+    elif how.endswith((blame.WITH_CONSUMER, blame.BY_CONSUMER, blame.REWOUND)):
+        repeatable = True
+    elif not getattr(task, "retry_on_worker_lost", False):
+        repeatable = bool(task.reject_on_worker_lost)
+    elif task.max_retries is None or request["retries"] < task.max_retries:
+        endings.retry(task, request, lost)
+        return False
+    else:
+        repeatable = False
+    crashes = h.number(history, h.CRASHES)
+    if task.acks_late and repeatable and crashes < MAX_RUNS:
+        return True
+    if how.endswith(blame.REWOUND):  # its tracer has finished, so its callbacks or errbacks are published
+        raise Bury(f"{how}. Requeue it if its writes are missing")
+    if not endings.has_ended(task, request):
+        _fail(task, request, error)
+    if overdue:
+        raise Bury(f"TimeLimitExceeded: it was killed at its time limit of {time_limit} s") from error
+    if task.acks_late and repeatable:
+        why = f"That has happened {crashes} times"
+    else:
+        why = f"It may have run, and it lacks {'reject_on_worker_lost' if task.acks_late else 'acks_late'}"
+    raise Bury(f"{exception_text.sentence(error)} {why}, so it is not run again") from error
+
+
+def _end_untraced(task: Task, request: dict[str, Any], error: BaseException) -> NoReturn:
+    """Fails a task with an exception that has escaped from its tracer, and raises Bury."""
+    failure = error
+    if isinstance(error, SystemExit | KeyboardInterrupt | MemoryError):  # these would end a process of Celery's
+        failure = exceptions.WorkerLostError(f"Worker exited prematurely: {error!r}.")
+    _fail(task, request, failure)
+    raise Bury(exception_text.sentence(failure)) from error
+
+
+def _fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
+    """Records the task's failure, unless it has succeeded before. If that is impossible here, it raises the task's
+    error as the event's last failure, and the consumer has it recorded elsewhere."""
+    try:
+        if not endings.has_ended(task, request, [states.SUCCESS]):
+            endings.fail(task, request, error)
+    except Exception as problem:
+        log.warning("the failure of %s[%s] is not stored yet: %r", task.name, request["id"], problem)
+        current_attempt().max_attempts = 1
+        if isinstance(error, Signal):  # Postroom's result backend raises Retry, which would run the task again
+            raise exceptions.BackendError(str(error)) from problem
+    else:
+        return
+    raise error
 
 
 def _limit(attempt: Attempt, hard: float | None, soft: float | None) -> None:
@@ -153,10 +201,12 @@ def _settle(task: Task, request: dict[str, Any], info: trace.TraceInfo) -> None:
         raise TaskFailed(exception_text.sentence(error)) from error
 
 
-def _reject(task: Task, request: dict[str, Any], rejection: exceptions.Reject) -> None:
+def _reject(task: Task, request: dict[str, Any], rejection: exceptions.Reject) -> NoReturn:
     """Raises Retry if the rejection asks for a requeue and the task has ``acks_late``, as Celery requires. Otherwise
     it stores the failure and raises TaskFailed, where Celery would lose the task."""
     if rejection.requeue and task.acks_late:
         raise Retry("the task has rejected its message", after=0)
-    interrupted.fail(task, request, rejection)
+    run = progress.get()
+    if run is None or run.outcome is None:
+        _fail(task, request, rejection)
     raise TaskFailed(f"the task has rejected its message: {rejection.reason}") from rejection

@@ -88,6 +88,15 @@ class FailureKind(StrEnum):
         return self in (FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.CANCELLED, FailureKind.EXPIRED)
 
 
+class Ending(StrEnum):
+    """The values of the header ``UNRECORDED``."""
+
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+    DISCARDED = "discarded"
+    """The event was cancelled, and leaves no dead letter."""
+
+
 class FailedAttempt(Struct):
     """An attempt that did not consume its event. ``after`` is the delay that ``Retry`` asked for, in seconds.
 
@@ -228,6 +237,18 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
     """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
     kept = h.unasked(headers)
     return Bury(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
+
+
+def unrecorded(burial: Bury, ending: Ending) -> Bury:
+    """Returns the burial of an event whose extension must first record the ``ending``."""
+    return Bury(burial.headers | {h.UNRECORDED: ending.value})
+
+
+def recorded(burial: Bury) -> Ack | Bury:
+    """Returns what is left to do of an ``unrecorded`` burial, once the ending has been recorded."""
+    if burial.headers[h.UNRECORDED] == Ending.DISCARDED:
+        return Ack()
+    return Bury({name: value for name, value in burial.headers.items() if name != h.UNRECORDED})
 
 
 def burial_postponed(burial: Bury, now: float) -> Reschedule:

@@ -43,11 +43,12 @@ ERROR: Final = "postroom-error"  # on a reply that carries an error: the excepti
 TRACEBACK: Final = "postroom-traceback"  # of the latest failure
 
 BURYING: Final = "postroom-burying"  # True: its burial was postponed. It has the rest already, and does not run again
+UNRECORDED: Final = "postroom-unrecorded"  # how it has ended, while its extension has yet to record that
 DIED: Final = "postroom-died"  # seconds since the epoch; on dead letters only, as are the rest
 REASON: Final = "postroom-reason"  # a sentence: why it was buried
 HOST: Final = "postroom-host"  # where it was buried
 
-_OF_A_BURIAL: Final = (BURYING, DIED, REASON, HOST)
+_OF_A_BURIAL: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
 _OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE)
 _OF_FAILURES: Final = (ATTEMPTS, CRASHES, FIRST_FAILED, SUSPECT, HELD, NEWER_SINCE, LAST_ERROR, TRACEBACK)
 OURS: Final = frozenset(

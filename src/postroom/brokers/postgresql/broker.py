@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.stream import Entry, StreamReader
-from postroom.brokers.questions import AnswerCallback, Question
+from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
@@ -105,7 +105,7 @@ class PostgreSQLBroker(TableBroker):
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Sends a question about an event to the sessions that hold it, or a request for reports to all live
         sessions, and passes their answers to ``take``."""
-        if not isinstance(question, list):
+        if not isinstance(question, list) and is_for_holder(question):
             sessions = self._rows(HOLDERS, question.queue, question.event)
         else:
             sessions = self._rows(liveness.LIVE)

@@ -14,7 +14,7 @@ from postroom.base.wire.headers import key, urgent
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.polling import PollingReader
-from postroom.brokers.questions import AnswerCallback, Question
+from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
@@ -114,7 +114,7 @@ class SQLiteBroker(TableBroker):
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Sends a question about an event to the consumers that hold it, or a request for reports to all, and passes
         their answers to ``take``. Every user who may write the file can reach their sockets."""
-        if not isinstance(question, list):
+        if not isinstance(question, list) and is_for_holder(question):
             rows = self._rows(HOLDERS, question.queue, question.event)
         else:
             rows = self._rows("SELECT socket FROM holds WHERE socket IS NOT NULL")

@@ -11,7 +11,7 @@ import random
 from typing import Final
 
 from postroom.base.policy.retry import restart_delay
-from postroom.base.wire.headers import CRASHES, number
+from postroom.base.wire.headers import CRASHES, UNRECORDED, number
 from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import CallHooks, Declared, HooksDone, Item, RecordBurial
@@ -43,8 +43,8 @@ class BurialHooks:
 
     async def record(self, event: Delivery, headers: Headers) -> str:
         """Runs the hooks of the built-in extensions. Returns why they have not succeeded, or an empty string."""
-        declared = self._declared
-        if event.queue not in declared.on_buried and headers.keys().isdisjoint(declared.on_buried_headers):
+        declared, triggers = self._declared, (UNRECORDED, *self._declared.on_buried_headers)
+        if event.queue not in declared.on_buried and headers.keys().isdisjoint(triggers):
             return ""
         try:
             async with asyncio.timeout(TURN_TIMEOUT):

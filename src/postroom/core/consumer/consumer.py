@@ -324,7 +324,7 @@ class Consumer:
         await self._deliveries.settlement.finish_before_exit(max(3.0, rest))
         await asyncio.gather(self._metrics.finish(), self._log.finish())
         await recording
-        await self._deliveries.session.close()
+        await self._deliveries.close()
         if unfinished:
             log.warning("stopped; not finished, and back in the queue: %s", in_short(unfinished))
         else:

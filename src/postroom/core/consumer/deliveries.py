@@ -22,6 +22,7 @@ from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .key_order import KeyOrder
 from .log import Log
 from .missed_ticks import MissedTicks
+from .orphans import OrphanReporter, Orphans
 from .queue_state import QueueState
 from .settlement import Hooks, Settlement, current_moment
 from .task_rates import TaskRates
@@ -57,6 +58,9 @@ class Deliveries:
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
         self.connected = True
         self.turns = 0  # grows whenever events arrive, or an ordered one may run
+        self._has_peers = broker.other_processes
+        self._orphans = Orphans(broker, self.settlement, self.queues)
+        self._reporter = OrphanReporter(broker, self.in_flight, self.queues, lambda: self.connected)
         self._executors = executors
         self._report = report
         self._rates = TaskRates()
@@ -103,7 +107,7 @@ class Deliveries:
             return
         wanted, had = queue.wanted(), queue.prefetch
         ordered = queue.order is not None
-        exact = ordered or (had or 0) < min(wanted, queue.slots)  # otherwise a slot would stay idle
+        exact = ordered or (had or 0) < min(wanted, queue.slots + len(queue.orphans))  # or a slot would stay idle
         if had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had):
             queue.prefetch = wanted
             self.session.subscribe(
@@ -167,18 +171,24 @@ class Deliveries:
             self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
 
     async def _sort_returned(self, events: list[InFlightEvent], queue: QueueState) -> None:
-        """Counts a crash for the redelivered events whose start the broker has recorded. Treats the others as new, or
-        returns them to the broker if the queue is unsubscribed."""
+        """Passes the redelivered events whose start the broker has recorded to ``Orphans``, and routes the others as
+        usual. Returns them all to the broker if the queue is unsubscribed."""
         started = set(await self.session.started([event.delivery for event in events]))
+        orphans = []
         for event in events:
             if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
                 continue
-            if event.delivery in started:
-                self.settlement.crashed(event, WITH_CONSUMER)
-            elif queue.prefetch is None:
+            if queue.prefetch is None:
                 self.settlement.give_back([event])
+            elif event.delivery not in started:
+                self._turn(event)
+            elif self._has_peers:
+                orphans.append(event)
             else:
-                self._new(event, queue)
+                self.settlement.crashed(event, WITH_CONSUMER)
+        if orphans:
+            self._orphans.add(orphans, queue)
+            self.adapt(queue)
 
     def _turn(self, event: InFlightEvent) -> None:
         """Routes an event that no longer waits behind an earlier one of its key: resumes its stored verdict or its
@@ -261,6 +271,12 @@ class Deliveries:
 
     # The connection
 
+    async def close(self) -> None:
+        """Reports the outcomes that this consumer could not settle, and disconnects."""
+        await self._reporter.finish()
+        await self._orphans.close()
+        await self.session.close()
+
     def lost(self, why: str) -> None:
         log.warning("the broker is gone (%s); reconnecting", why)
         self.connected = False
@@ -291,6 +307,7 @@ class Deliveries:
         its.outlasts = its.outlasts or outlasted
         self._clear(its)
         self.in_flight.take_back(queue)
+        self._reporter.start()
 
     def _clear(self, queue: QueueState) -> None:
         """Forgets the queue's waiting events, because the broker will redeliver them, and sets ``after_outage``. An
@@ -305,6 +322,7 @@ class Deliveries:
     def regained(self) -> None:
         log.warning("the broker is back")
         self.connected = True
+        self._reporter.start()
 
     def paused(self, queue: str) -> None:
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
@@ -332,6 +350,7 @@ class Deliveries:
             headers = event.delivery.message.headers
             unstarted = self._executors is not None and self._executors.has_not_started(event)
             running = event.state is not InFlightState.WAITING and not unstarted
+            running |= event in self.queues[queue].orphans
             attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
             return InHand(running, attempt, error, event.progress)
         return None
@@ -340,7 +359,10 @@ class Deliveries:
         found: bool | None = None
         cancel = Cancelled(time.monotonic(), how is Cancelling.BURY)
         for event in self.in_flight.find(queue, event_id):
-            if event.state is InFlightState.WAITING:
+            if event in self.queues[queue].orphans:  # only the consumer that runs it can stop it
+                if how is Cancelling.UNSTARTED:
+                    found = found or False
+            elif event.state is InFlightState.WAITING:
                 self.queues[queue].remove(event)
                 self.settlement.cancelled(event, cancel, " before it started")
                 found = True

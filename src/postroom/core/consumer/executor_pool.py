@@ -38,7 +38,7 @@ from .deliveries import Deliveries
 from .dispatcher import Dispatcher
 from .executor_process import Busy, ExecutorProcess
 from .executors import Executors, Template
-from .in_flight import InFlightEvent
+from .in_flight import InFlightEvent, InFlightState
 from .log import name as event_name
 from .pool_size import PoolSize
 from .quarantine import Quarantine
@@ -224,6 +224,8 @@ class ExecutorPool:
                 self._move_to_main_thread(executor, message)
             case Failed(kind=FailureKind.FAILED) if executor.events[message.places[0]] in executor.excused:
                 self._run_again(executor, message, "another queue may have blocked its event loop")
+            case Failed(kind=FailureKind.CANCELLED) if executor.events[message.places[0]] in executor.overdue:
+                self._stopped_overdue(executor, message)
             case Done() | Failed():
                 self._finished(executor, message)
             case GaveBack(places):
@@ -265,6 +267,15 @@ class ExecutorPool:
         self._deliveries.adapt(queue)
         self._feed_elsewhere([queue])
         self._recycle_if_due(executor, queue)
+
+    def _stopped_overdue(self, executor: ExecutorProcess, failed: Failed) -> None:
+        """Treats an event that was stopped after its hard limit as if its executor had been killed for it."""
+        (event,) = executor.take(failed.places)
+        executor.overdue.remove(event)
+        self._settlement.interrupted(event, OVERDUE, failed.seconds)
+        if event.state is not InFlightState.SETTLED:
+            self._settlement.wait_again([event])
+        self._feed_elsewhere([self._deliveries.queues[failed.queue]])
 
     def _compare_with(self, pools: list[ConnectionPool]) -> None:
         """Warns about each pool of database connections that is too small for the events that one executor runs at

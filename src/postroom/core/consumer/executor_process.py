@@ -281,8 +281,10 @@ class ExecutorProcess:
         return max(limits, key=lambda its: [math.inf if seconds is None else seconds for seconds in its])
 
     def interrupt(self, busy: Busy) -> None:
-        """Raises EventCancelled in the slot's worker if its event was cancelled, and TimeLimitReached otherwise."""
-        reason = busy.limit if busy.event.cancelled is None else None
+        """Raises EventCancelled in the slot's worker if its event was cancelled, or is ``overdue`` and had its start
+        recorded. Raises TimeLimitReached otherwise."""
+        event = busy.event
+        reason = None if event.cancelled is not None or (event.noted and event in self.overdue) else busy.limit
         self._scoreboard.interrupt(busy.slot, busy.since, CANCELLED if reason is None else reason)
         self.signal(SOFT_LIMIT)
         if not self.stopping:  # it would not read the message

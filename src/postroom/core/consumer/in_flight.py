@@ -15,15 +15,16 @@ an earlier run counts, and each event that arrives runs again.
 import enum
 import math
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
 from msgspec import Struct
 
 from postroom.base.policy.unique import UniqueKey
-from postroom.base.policy.verdict import Ack, Verdict
+from postroom.base.policy.verdict import Ack, Reschedule, Verdict
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery
 
 MAX_REMEMBERED: Final = 10_000
@@ -73,6 +74,13 @@ class InFlightEvent(Struct, eq=False, gc=False):
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
 
 
+class Detached(Struct, frozen=True):
+    """An event whose delivery is invalid. ``verdict`` is None while it runs. ``returns`` is that of the delivery."""
+
+    verdict: Verdict | None
+    returns: int
+
+
 class InFlight:
     """The records of all events in flight, and of the latest 10,000 that await redelivery after a lost connection.
     Older ones are forgotten, and may run twice."""
@@ -83,6 +91,7 @@ class InFlight:
         self._acknowledged: deque[Mark] = deque(maxlen=MAX_REMEMBERED)  # the broker may not know it yet
         self._in_doubt: set[Mark] = set()  # acknowledged before a connection was lost; the broker may not know it
         self._returns: OrderedDict[Key, int] = OrderedDict()
+        self._released: OrderedDict[Mark, tuple[int, Headers]] = OrderedDict()
         self.rewound = False
         """Whether any event has ever been void."""
 
@@ -90,15 +99,15 @@ class InFlight:
         """Returns the record for a delivery: the existing one of a redelivered event, a settled one if the event's
         acknowledgement was lost, or else a new one."""
         if (delivery.returns or self.rewound) and self._taken_back:
-            known = self._taken_back.get(_mark(delivery))
+            known = self._taken_back.get(mark_of(delivery))
             if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
-                del self._taken_back[_mark(delivery)]
+                del self._taken_back[mark_of(delivery)]
                 if not known.void:  # the broker may not have stored the latest changes, such as a counted crash
                     delivery.message.headers = delivery.message.headers | known.delivery.message.headers
                 known.delivery, known.held, known.stop_at = delivery, True, math.inf
                 self._events[known] = None
                 return known
-        if delivery.returns and self._in_doubt and (mark := _mark(delivery)) in self._in_doubt:
+        if delivery.returns and self._in_doubt and (mark := mark_of(delivery)) in self._in_doubt:
             self._in_doubt.discard(mark)
             return InFlightEvent(delivery, InFlightState.SETTLED, verdict=Ack())
         event = InFlightEvent(delivery)
@@ -117,7 +126,7 @@ class InFlight:
 
     def acknowledged(self, deliveries: list[Delivery]) -> None:
         """Remembers that these deliveries were acknowledged, in case the acknowledgement is lost."""
-        self._acknowledged.extend(map(_mark, deliveries))
+        self._acknowledged.extend(map(mark_of, deliveries))
 
     def take_back(self, queue: str | None = None) -> None:
         """Invalidates the deliveries of one queue, or of all, after its channel or the connection was lost. Forgets
@@ -129,9 +138,25 @@ class InFlight:
             event.held = False
             self.returned(event.delivery)
             if event.state is InFlightState.WAITING:
-                self._events.pop(event, None)
+                self.release(event)
             else:
                 self.remember(event)
+
+    def release(self, event: InFlightEvent) -> None:
+        """Forgets an event that has no outcome and no valid delivery. If its start may have been recorded, it counts
+        as ``detached`` with the verdict to deliver it again."""
+        self.forget(event)
+        if event.noted:
+            self._released[mark_of(event.delivery)] = event.delivery.returns, event.delivery.message.headers
+            if len(self._released) > MAX_REMEMBERED:
+                self._released.popitem(last=False)
+
+    def detached(self, queues: Container[str]) -> dict[Mark, Detached]:
+        """Returns the events of these queues that another consumer may have received after their start here."""
+        found = {mark: Detached(Reschedule(headers, 0.0), n) for mark, (n, headers) in self._released.items()}
+        found |= {mark: Detached(each.verdict, each.delivery.returns) for mark, each in self._taken_back.items()}
+        found |= dict.fromkeys(self._in_doubt, Detached(Ack(), 0))
+        return {mark: each for mark, each in found.items() if mark[0] in queues}
 
     def running(self) -> list[InFlightEvent]:
         return [event for event in self._events if event.state is InFlightState.RUNNING]
@@ -154,7 +179,7 @@ class InFlight:
                 self.forget(event)
                 return
             self._events.pop(event, None)
-        self._taken_back[_mark(event.delivery)] = event
+        self._taken_back[mark_of(event.delivery)] = event
         if len(self._taken_back) > MAX_REMEMBERED:
             self._taken_back.popitem(last=False)
 
@@ -162,7 +187,7 @@ class InFlight:
         """Deletes the event's record. If the broker redelivers the event, it counts as new."""
         self._events.pop(event, None)
         if not event.held:
-            self._taken_back.pop(_mark(event.delivery), None)
+            self._taken_back.pop(mark_of(event.delivery), None)
 
     def returned(self, delivery: Delivery) -> None:
         """Counts a redelivery that this consumer caused, by returning the event or by losing its connection."""
@@ -178,7 +203,7 @@ class InFlight:
         return max(0, delivery.returns - self._returns.get(_key(delivery), 0))
 
 
-def _mark(delivery: Delivery) -> Mark:
+def mark_of(delivery: Delivery) -> Mark:
     """Returns ``_key`` plus the publish time, which tells apart two events that were published with the same id."""
     message = delivery.message
     if not message.headers:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from postroom.base.policy.verdict import Moment
-from postroom.base.wire.headers import marked
+from postroom.base.wire.headers import UNRECORDED, marked
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
@@ -91,7 +91,7 @@ class InlineConsumer:
             while (job := self._wait(self._next())) is not None:
                 job()
         finally:
-            self._wait(self.deliveries.session.close())
+            self._wait(self.deliveries.close())
             try:
                 for report in self.reports.values():
                     report.runner.stop()
@@ -126,7 +126,7 @@ class InlineConsumer:
                 for _, queue in sorted(self.deliveries.queues.items()):
                     if events := self.take(queue):
                         for event in events:
-                            event.state = InFlightState.RUNNING
+                            event.state, event.noted = InFlightState.RUNNING, queue.declaration.policy.records_starts
                         if queue.declaration.policy.records_starts and not await self.settlement.note_starts(events):
                             self.settlement.wait_again(events)
                             self._loop.call_soon(self._changed.set)
@@ -163,7 +163,8 @@ class InlineConsumer:
     async def record(self, event: Delivery, headers: Headers) -> str:
         """Runs the built-in extensions' ``on_buried`` hooks on the workers' thread. Returns their errors as text, or
         an empty string."""
-        errors = await self._call(burial.record, event, headers) if burial.recorders(event.queue, headers) else []
+        is_needed = UNRECORDED in headers or burial.recorders(event.queue, headers)
+        errors = await self._call(burial.record, event, headers) if is_needed else []
         return "; ".join(map(repr, errors))
 
     async def notify(self, event: Delivery, headers: Headers) -> None:

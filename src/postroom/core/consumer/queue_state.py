@@ -41,6 +41,7 @@ class QueueState:
         self.declaration = declaration
         self.name = declaration.name
         self.waiting: deque[InFlightEvent] = deque()  # not yet sent to an executor, in the order of their start
+        self.orphans: dict[InFlightEvent, float] = {}  # with the monotonic time of their last sign of life
         self.alone: deque[list[InFlightEvent]] = deque()  # groups of suspects; each group runs in isolation
         self.awaits_suspect = False  # a suspect is about to be added to ``alone``
         self.executors = 0  # 0 while none can start
@@ -206,6 +207,8 @@ class QueueState:
         select all events of a key or none."""
         gone = [event for group in self.alone for event in group if which(event)]
         gone += [event for event in self.waiting if which(event)]
+        gone += [event for event in self.orphans if which(event)]
+        self.orphans = {event: seen for event, seen in self.orphans.items() if not which(event)}
         self.waiting = deque(event for event in self.waiting if not which(event))
         if self._urgent:
             self._find_urgent()
@@ -226,6 +229,7 @@ class QueueState:
         self.waiting.clear()
         self._urgent = 0
         self.alone.clear()
+        self.orphans.clear()
         if self.order is not None:
             self.order.clear()
 
@@ -308,5 +312,5 @@ class QueueState:
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
             wanted = slots + prefetch.ahead(self.mean) + retrying
         else:
-            wanted = prefetch.held(self.mean, slots)
+            wanted = prefetch.held(self.mean, slots) + len(self.orphans)
         return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.has_suspects else wanted

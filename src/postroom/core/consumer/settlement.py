@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import REWOUND
 from postroom.base.policy.failures import Fate
-from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Verdict
+from postroom.base.policy.verdict import Ack, Bury, Ending, FailureKind, Limits, Moment, Reschedule, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
@@ -43,6 +43,7 @@ _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
+_NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.UNDECODABLE)
 
 
 class Hooks(Protocol):
@@ -147,7 +148,7 @@ class Settlement:
             elif event.held:
                 held.setdefault(event.delivery.queue, []).append(event)
             else:
-                self._in_flight.forget(event)  # the broker will redeliver it
+                self._in_flight.release(event)  # the broker will redeliver it
         fed = []
         for queue_name, its in held.items():
             queue = self._queues[queue_name]
@@ -167,21 +168,27 @@ class Settlement:
 
     # Verdicts
 
-    def cancelled(self, event: InFlightEvent, cancelled: Cancelled, when: str = "", traceback: str = "") -> None:
-        """Drops or buries a cancelled event. ``when`` completes the sentence "it was cancelled"."""
+    def cancelled(
+        self, event: InFlightEvent, cancelled: Cancelled, when: str = "", failed: Failed | None = None
+    ) -> None:
+        """Drops or buries a cancelled event. ``when`` completes the sentence "it was cancelled", and ``failed`` is
+        the outcome of its worker, if there is one."""
         reason = f"it was cancelled{when}"
         headers = event.delivery.message.headers
-        verdict = policy.buried(headers, reason, traceback, self.moment()) if cancelled.bury else Ack()
+        burial = policy.buried(headers, reason, failed.traceback if failed else "", self.moment())
+        verdict = burial if cancelled.bury else Ack()
         if isinstance(verdict, Bury):
             self._log.verdict(event.delivery, verdict)
         else:
             self._log.dropped(event.delivery, reason, None)
+        if (event.noted or h.CRASHES in headers) and self._is_unrecorded(event, failed):
+            verdict = policy.unrecorded(burial, Ending.CANCELLED if cancelled.bury else Ending.DISCARDED)
         self._carry_out(event, verdict, of_error("EventCancelled", reason))
 
     def _failed(self, event: InFlightEvent, failed: Failed) -> None:
         delivery = event.delivery
         if event.cancelled is not None:
-            self.cancelled(event, event.cancelled, f" after {duration(failed.seconds)}", failed.traceback)
+            self.cancelled(event, event.cancelled, f" after {duration(failed.seconds)}", failed)
             return
         verdict = policy.after_failure(delivery.message, failed, self.limits(event), self.moment())
         if failed.kind is FailureKind.DROP:
@@ -208,6 +215,8 @@ class Settlement:
             if not its_own:
                 kind = _NO_EXCEPTIONS.get(failed.kind) or failed.error.partition(":")[0]
                 self._note_failure(delivery, kind, failed.error, _fate(verdict))
+        if isinstance(verdict, Bury) and self._is_unrecorded(event, failed):
+            verdict = policy.unrecorded(verdict, Ending.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.error, verdict))
 
     def crashed(self, event: InFlightEvent, how: str, seconds: float | None = None) -> None:
@@ -219,7 +228,18 @@ class Settlement:
         verdict = policy.after_crash(event.delivery.message, how, self.limits(event), self.moment())
         self._note_failure(event.delivery, f"a crash: its executor {how}", "", _fate(verdict))
         self._log.verdict(event.delivery, verdict, seconds, error=f"its executor {how}")
+        if isinstance(verdict, Bury) and self._is_unrecorded(event):
+            verdict = policy.unrecorded(verdict, Ending.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
+
+    def _is_unrecorded(self, event: InFlightEvent, failed: Failed | None = None) -> bool:
+        """Returns whether ``Extension.record_ending`` must be called if the event ends with this outcome."""
+        records_starts = self._queues[event.delivery.queue].declaration.policy.records_starts
+        return records_starts and (failed is None or failed.kind not in _NOTHING_TO_RECORD)
+
+    def ended_elsewhere(self, event: InFlightEvent, verdict: Verdict) -> None:
+        """Carries out the verdict of the consumer that had the event before, and has logged its outcome."""
+        self._carry_out(event, verdict)
 
     def cut_short(self, events: Sequence[InFlightEvent], why: str, seconds: float | None = None) -> None:
         """Records in the history that events of one queue were interrupted, except cancelled ones. It settles
@@ -293,10 +313,11 @@ class Settlement:
             order = self._order_of(event)
             if order is not None:
                 order.withdrawn(event)
-            suspected = self._queues[event.delivery.queue].is_suspected(event)
+            queue = self._queues[event.delivery.queue]
+            suspected = queue.is_suspected(event) or h.marked(event.delivery.message.headers)
             if event.noted:  # a copy has no record of a start
                 self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
-            elif order is None and (suspected or h.marked(event.delivery.message.headers)):
+            elif order is None and suspected and not queue.declaration.policy.records_starts:
                 self.mark_suspect(event)
             else:
                 plain.append(event)
@@ -327,10 +348,14 @@ class Settlement:
     def resume(self, event: InFlightEvent) -> None:
         """Carries out the event's stored verdict, or keeps it for the redelivery if the delivery is invalid."""
         verdict = event.verdict
-        assert verdict is not None
+        if verdict is None:  # it was redelivered during ``_record_ending``
+            return
         order = self._order_of(event)
         if not event.held:
             self._keep(event, verdict)
+        elif isinstance(verdict, Bury) and h.UNRECORDED in verdict.headers:
+            event.verdict = None
+            self.tasks.start(self._record_ending(event, verdict))
         elif isinstance(verdict, Ack):
             self._acknowledge([event])
         elif order is not None and isinstance(verdict, Reschedule):
@@ -340,6 +365,15 @@ class Settlement:
             order.retry(event, verdict.headers, verdict.delay)
         else:
             self.tasks.start(self._replace(event, verdict))
+
+    async def _record_ending(self, event: InFlightEvent, verdict: Bury) -> None:
+        """Has the event's ending recorded, and then buries or discards it. Meanwhile the event has no verdict, which
+        another consumer could carry out too."""
+        problem = await self._call_hooks(event.delivery, verdict.headers)
+        if problem:
+            self._postpone_burial(event, verdict, problem)
+        else:
+            self._carry_out(event, policy.recorded(verdict))
 
     async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
         """Reschedules or buries the event. A burial calls its hooks first, and is postponed if it cannot be recorded.
@@ -396,6 +430,8 @@ class Settlement:
             recording = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
             if problem := recording.result() if recording.done() else "the consumer is about to exit":
                 return problem
+            if h.UNRECORDED in headers:
+                return ""
             notifying = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
         finally:
             self._with_hooks.discard(burial)

@@ -106,7 +106,7 @@ class TimeLimits:
             return False
         _log.warning(
             "executor %d is killed: the broker is gone, and another consumer may soon start %s or the next event"
-            " of its key; all events that ran there run again",
+            " of its key; all events that ran there run again, except tasks without acks_late",
             executor.pid,
             name(event.delivery),
         )
@@ -132,12 +132,18 @@ class TimeLimits:
     def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
         """Marks the events in ``over`` as overdue, and kills the executor. With ``neighbours``, it also runs events
         within their limits, which first get ``kill_after`` seconds to finish, unless an overdue event has a hard
-        limit of its own."""
+        limit of its own. Neighbours that cannot run again get as long as they need, and meanwhile ``enforce`` keeps
+        interrupting the overdue events."""
+        new = [busy for busy in over if busy.event not in executor.overdue]
         executor.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
         was_stopping = executor.stopping
         executor.end()
         strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
-        if strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
+        if spared := _irreplaceable(executor):
+            for busy in new:
+                text = "%s is over its hard limit, but executor %d is not killed before these tasks have ended: %s"
+                _log.warning(text, name(busy.event.delivery), executor.pid, in_short(spared))
+        elif strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
             others = [name(busy.event.delivery) for busy in executor.busy() if busy.event not in executor.overdue]
             if others and not executor.killed:
                 text = "executor %d is killed because of %s; interrupted with it, and to run again: %s"
@@ -145,3 +151,13 @@ class TimeLimits:
             executor.kill()
         elif not was_stopping:
             _log.warning("executor %d is over its hard limit; it ends when its other events are done", executor.pid)
+
+
+def _irreplaceable(executor: ExecutorProcess) -> list[str]:
+    """Returns the names of the events that run within their limits, and would be lost with the executor, because
+    their queue ``records_starts``. Keeps further such events from starting."""
+    for event in executor.events.values():
+        if event.noted:
+            executor.hold_back(event)
+    running = (event for slot in executor.running() for event in slot)
+    return [name(event.delivery) for event in running if event.noted and event not in executor.overdue]

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from functools import partial
 
+from postroom.base.wire.headers import UNRECORDED
 from postroom.base.wire.message import Headers, Message
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension
@@ -28,9 +29,13 @@ def listeners() -> list[Extension]:
 
 
 def record(queue: str, message: Message) -> list[BaseException]:
-    """Calls the built-in extensions' ``on_buried`` hooks, and returns what they have raised. The message has the
-    headers of the dead letter."""
-    return _errors_of([partial(_call, each.on_buried, queue, message) for each in recorders(queue, message.headers)])
+    """Calls the built-in extensions' ``on_buried`` hooks, or ``record_ending`` for an ``UNRECORDED`` event, and
+    returns what they have raised. The message has the headers of the dead letter."""
+    if UNRECORDED in message.headers:
+        hooks = [each.record_ending for each in current().extensions.select(Extension.record_ending)]
+    else:
+        hooks = [each.on_buried for each in recorders(queue, message.headers)]
+    return _errors_of([partial(_call, hook, queue, message) for hook in hooks])
 
 
 def notify(queue: str, message: Message, lifespans: Lifespans, crashed: bool = False) -> list[BaseException]:

@@ -10,7 +10,7 @@ An extension overrides the hooks that it needs, and the core calls no others. On
     └── on_failure                  if any of the above has raised
 
     around_burial                   later, in a process that runs no workers
-    └── on_crash, on_buried
+    └── record_ending, on_crash, on_buried
 
 Where several extensions surround something, the first one is the outermost. ``extensions`` defines their order.
 """
@@ -106,7 +106,8 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """A shutdown waits for the running events however long they take, unless the command gives a grace period."""
     records_starts: bool = False
     """The broker records each start. An event that may have started, and has no outcome, always gets the header
-    ``CRASHES``, so that its worker can decide whether to run it again. It is never quarantined."""
+    ``CRASHES``, so that its worker can decide whether to run it again. It is never quarantined. An event that
+    is cancelled or buried, and not by its worker's own ``Drop`` or ``Bury``, is passed to ``record_ending`` first."""
     start_intervals: dict[str, float] = {}
     """The seconds between two starts in one consumer, by the events' name."""
     sets_time_limits: bool = False
@@ -200,11 +201,15 @@ class Extension:
     # When an event becomes a dead letter. The message has the dead letter's headers.
 
     def around_burial(self) -> AbstractContextManager[object]:
-        """Returns a context manager that surrounds each call of ``on_crash`` and ``on_buried``."""
+        """Returns a context manager that surrounds each call of the following three hooks."""
         return nullcontext()
 
     def on_crash(self, queue: str, message: Message) -> None:
         """Reacts to an event that is buried because it killed its executor, which could not call ``on_failure``."""
+
+    def record_ending(self, queue: str, message: Message) -> None:
+        """Records how an event with the header ``UNRECORDED`` has ended: see ``QueuePolicy.records_starts``. If this
+        raises, the event stays in its queue, and the call is repeated later."""
 
     def on_buried(self, queue: str, message: Message) -> None:
         """Reacts to an event that is about to be stored as a dead letter. It may be called twice for one event.

@@ -1,13 +1,16 @@
-"""What becomes of tasks whose process dies."""
+"""Every task gets one final state, however it ends."""
 
+import time
 from collections import Counter
 
 import pytest
+from celery import chord
 
 from postroom.base.wire import headers as h
 from testbed.simulation.broker import SimulatedSession
 from testbed.waiting import PATIENCE
-from tests.celery.shop import Shop
+from tests.celery.shop import IMPATIENT, Shop
+from tests.celery.simulated_tasks import QUEUE, Tasks
 from tests.project import Project
 
 
@@ -72,7 +75,7 @@ def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: P
         worker.kill()
         worker.wait()
     (shop.folder / "open").touch()
-    with shop.worker("--all", "-c", "2"):
+    with shop.worker("--all", "-c", "2", command=IMPATIENT):
         shop.until(lambda: shop.dead() and len(shop.records("slow")) == 16 and shop.records("finished"))
     assert list(shop.dead()) == ["plain"]
     assert shop.result("plain") == ("FAILURE", "WorkerLostError")
@@ -150,3 +153,103 @@ def test_a_task_does_not_run_again_if_the_connection_is_lost_just_after_its_proc
     simulated.until(lambda: simulated.dead("celery.celery"))
     assert "the broker is gone" in simulated.log()
     assert simulated.ns("begin") == ["killer"]
+
+
+ENDINGS = {
+    "exception": ({"do": "fail"}, {}, "ValueError"),
+    "base-exception": ({"do": "base"}, {}, "CancelledError"),
+    "rejection": ({"do": "reject"}, {}, "Reject"),
+    "exit": ({"do": "sys.exit"}, {}, "WorkerLostError"),
+    "kill": ({"do": "kill"}, {}, "WorkerLostError"),
+    "soft-limit": ({"do": "sleep"}, {"soft_time_limit": 1}, "SoftTimeLimitExceeded"),
+    "hard-limit": ({"do": "in C"}, {"time_limit": 1}, "TimeLimitExceeded"),
+    "handler-raises": ({"do": "fail", "handler": "fail"}, {}, "ValueError"),
+    "handler-exits": ({"do": "fail", "handler": "sys.exit"}, {}, "ValueError"),
+    "handler-is-killed": ({"do": "fail", "handler": "kill"}, {}, "ValueError"),
+    "handler-of-a-limit-raises": ({"do": "sleep", "handler": "fail"}, {"time_limit": 1}, "TimeLimitExceeded"),
+}
+
+
+@pytest.mark.parametrize("outage", [0, 30], ids=["backend works", "backend is down"])
+def test_every_failure_is_stored_once_with_its_errback_and_fails_its_chord(simulated, outage) -> None:
+    tasks = Tasks(simulated)
+    if outage:
+        (simulated.folder / "backend-down").touch()
+    for n, (event, options, _) in ENDINGS.items():
+        chord([tasks.linked(n, **event).set(**options)], tasks.linked(f"body-{n}"))()
+    tasks.consumer()
+    time.sleep(outage)
+    (simulated.folder / "backend-down").unlink(missing_ok=True)
+    tasks.finish()
+    for n, (_, _, error) in ENDINGS.items():
+        assert tasks.story(n) == ["begin", error, "errback"], n
+        assert tasks.story(f"body-{n}") == ["ChordError", "errback"], n
+    assert len(simulated.dead(QUEUE)) == len(ENDINGS)
+    assert not any(h.UNRECORDED in letter.headers for letter in simulated.dead(QUEUE))
+
+
+def test_a_success_stays_whatever_its_handler_does(simulated) -> None:
+    tasks, handlers = Tasks(simulated), ["sys.exit", "kill", "base", "reject"]
+    for handler in handlers:
+        tasks.linked(handler, handler=handler).delay()
+    tasks.consumer()
+    tasks.finish()
+    assert [tasks.story(each) for each in handlers] == [["begin", "SUCCESS", "callback"]] * len(handlers)
+
+
+def test_a_task_whose_result_cannot_be_stored_gets_no_errback_after_its_callback(simulated) -> None:
+    tasks = Tasks(simulated)
+    (simulated.folder / "backend-down").touch()
+    tasks.linked("a").delay()
+    tasks.consumer()
+    simulated.until(lambda: "is not buried yet" in simulated.log())
+    (simulated.folder / "backend-down").unlink()
+    tasks.finish()
+    assert tasks.story("a") == ["begin", "ResultNotStored", "callback"]
+
+
+@pytest.mark.parametrize("outage", [0, 30])
+@pytest.mark.parametrize("act", ["sleep", "in C"])
+def test_a_terminated_task_is_revoked_once_and_fails_its_chord(simulated, act, outage) -> None:
+    tasks = Tasks(simulated)
+    chord([tasks.linked("a", do=act)], tasks.linked("body"))()
+    tasks.consumer()
+    simulated.until(lambda: simulated.ns("begin"))
+    if outage:
+        (simulated.folder / "backend-down").touch()
+    tasks.app.control.revoke("a", terminate=True)
+    time.sleep(outage)
+    (simulated.folder / "backend-down").unlink(missing_ok=True)
+    tasks.finish()
+    assert tasks.story("a") == ["begin", "TaskRevokedError", "revoked"]
+    assert tasks.story("body") == ["ChordError", "errback"]
+    assert simulated.dead(QUEUE) == []
+
+
+def test_a_task_that_no_consumer_has_known_for_a_day_fails(simulated, monkeypatch) -> None:
+    monkeypatch.setattr("postroom.base.policy.verdict.NEWER_CODE_TIMEOUT", 5.0)
+    tasks = Tasks(simulated)
+    tasks.app.send_task("unknown", task_id="a", link_error=tasks.module.say.si("errback", "a"))
+    tasks.consumer()
+    tasks.finish(600)
+    assert tasks.story("a") == ["NotRegistered", "errback"]
+
+
+@pytest.mark.parametrize("stop", ["time limit", "terminate"])
+@pytest.mark.parametrize("act", ["loop", "deaf"])
+def test_a_task_survives_when_its_neighbour_on_another_thread_is_stopped(simulated, act, stop) -> None:
+    tasks = Tasks(simulated)
+    tasks.linked("healthy", do="wait", seconds=60).delay()
+    tasks.linked("slow", do=act).set(time_limit=3 if stop == "time limit" else None).delay()
+    tasks.consumer("--threads", "4")
+    simulated.until(lambda: len(simulated.ns("begin")) == 2)
+    if stop == "terminate":
+        tasks.app.control.revoke("slow", terminate=True)
+    ending = ["TaskRevokedError", "revoked"] if stop == "terminate" else ["TimeLimitExceeded", "errback"]
+    time.sleep(20)
+    tasks.linked("later").delay()
+    simulated.until(lambda: simulated.ns("callback") == ["later"], 5)
+    assert tasks.story("slow") == (["begin", *ending] if act == "loop" else ["begin"])
+    tasks.finish()
+    assert tasks.story("healthy") == ["begin", "SUCCESS", "callback"]
+    assert tasks.story("slow") == ["begin", *ending]

@@ -1,0 +1,176 @@
+"""Gives a task its final state if Celery's tracer has not, as the main process of Celery's worker would.
+
+The worker does that itself when it can, and then returns or raises ``Bury`` or ``Drop``. The consumer marks every
+other ending as ``UNRECORDED``, and keeps the event until ``record`` has succeeded in another process.
+"""
+
+import logging
+import signal
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import msgspec
+from billiard.einfo import ExceptionInfo
+from celery import Celery, Task, signals, states
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.exceptions import NotRegistered, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery.utils.nodenames import default_nodename
+from kombu.exceptions import ContentDisallowed, DecodeError
+from kombu.serialization import prepare_accept_content
+
+from postroom.base.policy.verdict import Ending
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+
+from .backend import Backend
+from .message import TaskMessage, add_body, request_of
+
+log = logging.getLogger("postroom")
+
+RECORD_TIMEOUT: Final = 86400.0
+"""Seconds after which a task's event is released although its final state could not be stored."""
+OUTCOMES: Final = (states.SUCCESS, states.FAILURE)
+"""The stored states that prove that a task has ended. ``revoke()`` stores REVOKED in advance."""
+
+
+class ResultNotStored(Exception):
+    """A task has succeeded and its callbacks are published, but the result backend has failed to store its result."""
+
+
+def record(app: Celery, queue: str, message: Message) -> None:
+    """Records the ending that the headers of an ``UNRECORDED`` event describe, unless the task has ended before."""
+    headers = message.headers
+    if time.time() > (h.moment(headers, h.DIED) or 0.0) + RECORD_TIMEOUT:
+        log.error("%s %s has no final state, because none could be stored for a day", queue, message.id)
+        return
+    call = msgspec.json.decode(message.body, type=TaskMessage)
+    task, request = describe(app, call)
+    if headers[h.UNRECORDED] != Ending.FAILED:
+        if not has_ended(task, request):
+            revoke(task, request, "terminated", signal.SIGTERM)
+    elif call.task not in app.tasks:
+        fail(task, request, NotRegistered(call.task))
+    elif not has_ended(task, request, [states.SUCCESS]):  # after a stored failure, the errbacks may be missing
+        fail(task, request, _exception_of(task, h.text(headers, h.LAST_ERROR)))
+
+
+def describe(app: Celery, message: TaskMessage) -> tuple[Task, dict[str, Any]]:
+    """Returns the task and the request of a call that will not run. An unknown task is represented by one with the
+    application's defaults, and the request lacks a body that cannot be read."""
+    task = app.tasks.get(message.task)
+    if task is None:
+        task = type("UnknownTask", (Task,), {"name": message.task})()
+        task.bind(app)
+    request = request_of(message, default_nodename(None), redelivered=False)
+    with suppress(ContentDisallowed, DecodeError):
+        add_body(request, message, prepare_accept_content(app.conf.accept_content))
+    return task, request
+
+
+def has_ended(task: Task, request: dict[str, Any], among: Collection[str] = OUTCOMES) -> bool:
+    """Returns whether the result backend has one of these states for the task. If so, and the backend is Postroom's,
+    it also counts the task in its chord, because the task may have been interrupted before that."""
+    backend, context = task.backend, Context(request)
+    if isinstance(backend, DisabledBackend) or backend.as_uri() == "rpc://":
+        return False
+    stored = backend.get_task_meta(context.id, cache=False)
+    if stored["status"] not in among:
+        return False
+    if context.chord and isinstance(backend, Backend):  # other backends would count the task twice
+        backend.on_chord_part_return(context, stored["status"], stored["result"])
+    return True
+
+
+def fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
+    """Stores a task's failure, fails its chain and its chord, calls its errbacks and sends ``task_failure``. For
+    TimeLimitExceeded it also calls ``on_failure`` and ``after_return``. Raises if the backend or the broker fails."""
+    context, info = Context(request), _info_of(error)
+    if isinstance(error, ResultNotStored):  # its successors are running
+        context.errbacks = context.chain = None
+    task.backend.mark_as_failure(context.id, error, request=context, store_result=_stores_errors(task, context))
+    with _as_current(task, context):
+        if isinstance(error, TimeLimitExceeded):
+            _call_handler(task, task.on_failure, error, context.id, context.args, context.kwargs, info)
+            _call_handler(
+                task, task.after_return, states.FAILURE, error, context.id, context.args, context.kwargs, None
+            )
+        signals.task_failure.send(
+            sender=task,
+            task_id=context.id,
+            exception=error,
+            args=context.args,
+            kwargs=context.kwargs,
+            traceback=error.__traceback__,
+            einfo=info,
+        )
+
+
+def revoke(task: Task, request: dict[str, Any], reason: str, signum: int | None = None) -> None:
+    """Stores that the task is revoked, and sends ``task_revoked``. ``signum`` is given if it was terminated."""
+    context = Context(request)
+    options = {"request": context, "store_result": _stores_errors(task, context)}
+    if context.chain:  # mark_as_revoked skips the later tasks, and a chord would wait for the last one for ever
+        error = TaskRevokedError(reason)
+        task.backend.mark_as_failure(context.id, error, call_errbacks=False, state=states.REVOKED, **options)
+    else:
+        task.backend.mark_as_revoked(context.id, reason, **options)
+    terminated = signum is not None
+    signals.task_revoked.send(
+        task, request=context, terminated=terminated, signum=signum, expired=reason == "expired"
+    )
+
+
+def retry(task: Task, request: dict[str, Any], error: WorkerLostError) -> None:
+    """Publishes the retry of a task that has lost its process, calls ``on_retry`` and sends ``task_retry``."""
+    context, info, countdown = Context(request), _info_of(error), task.default_retry_delay
+    if _stores_errors(task, context):
+        task.backend.mark_as_retry(context.id, error, request=context)
+    task.signature_from_request(context, countdown=countdown, retries=context.retries + 1).apply_async()
+    with _as_current(task, context):
+        _call_handler(task, task.on_retry, error, context.id, context.args, context.kwargs, info)
+        signals.task_retry.send(task, request=context, reason=Retry(exc=error, when=countdown), einfo=info)
+
+
+def _exception_of(task: Task, last_error: str) -> BaseException:
+    """Returns an exception for the header ``LAST_ERROR``, which has a type and a message, or describes a crash."""
+    path, _, text = last_error.partition(": ")
+    module, _, name = path.rpartition(".")
+    if not name.isidentifier() or " " in module:
+        return WorkerLostError(f"Worker exited prematurely: {last_error}.")
+    if path == ResultNotStored.__name__:
+        return ResultNotStored(text)
+    stored = {"exc_module": module or "builtins", "exc_type": name, "exc_message": [text]}
+    error: BaseException = task.backend.exception_to_python(stored)
+    return error
+
+
+def _info_of(error: BaseException) -> ExceptionInfo:
+    try:
+        raise error
+    except BaseException:  # noqa: BLE001 - ExceptionInfo reads the exception that is being handled
+        return ExceptionInfo()
+
+
+@contextmanager
+def _as_current(task: Task, context: Context) -> Iterator[None]:
+    task.request_stack.push(context)
+    try:
+        yield
+    finally:
+        task.request_stack.pop()
+
+
+def _call_handler(task: Task, handler: Callable[..., object], *arguments: object) -> None:
+    """Calls a handler of the task and only logs its exception, because the task's state is already stored."""
+    try:
+        handler(*arguments)
+    except Exception:
+        log.exception("a handler of the task %s[%s] has raised", task.name, task.request.id)
+
+
+def _stores_errors(task: Task, context: Context) -> bool:
+    ignores = context.get("ignore_result")
+    return not (task.ignore_result if ignores is None else ignores) or bool(task.store_errors_even_if_ignored)

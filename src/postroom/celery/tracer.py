@@ -1,0 +1,64 @@
+"""Builds Celery's tracer so that it records at most one outcome for a run, and reveals how far it got."""
+
+from contextvars import ContextVar
+from traceback import walk_tb
+from typing import Any, Final
+
+from celery import Celery, Task
+from celery.app import trace
+from kombu.exceptions import EncodeError
+from msgspec import Struct
+
+from postroom.base import exception_text
+
+from .endings import ResultNotStored
+
+
+class Progress(Struct):
+    """``error`` is the first failure that the tracer has tried to record. ``outcome`` is the failure that it has
+    recorded, or the retry that the task has published."""
+
+    error: BaseException | None = None
+    outcome: trace.TraceInfo | None = None
+
+
+progress: Final[ContextVar[Progress | None]] = ContextVar("postroom_celery_progress", default=None)
+
+
+def build_tracer(app: Celery, task: Task, hostname: str) -> Any:
+    """Returns the task's tracer, which updates the ``progress`` of the calling context."""
+    # Sentry's integration replaces this function, so it is looked up now.
+    return trace.build_tracer(task.name, task, app.loader, hostname, Info=_OneOutcome, app=app)
+
+
+class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
+    """Celery treats an exception of ``on_failure``, ``on_retry`` or the backend as a new failure of the task. That
+    would call its errbacks twice, or in addition to its retry or its callbacks."""
+
+    def handle_retry(self, task: Task, request: Any, **options: Any) -> Any:
+        (progress.get() or Progress()).outcome = self
+        return super().handle_retry(task, request, **options)
+
+    def handle_failure(self, task: Task, request: Any, **options: Any) -> Any:
+        run, error = progress.get() or Progress(), self.retval
+        if run.outcome is not None:
+            return None
+        has_continued = (request.callbacks or request.chain) and _was_raised_in("mark_as_done", error)
+        if has_continued and not isinstance(error, EncodeError):
+            raise ResultNotStored(exception_text.sentence(error)) from error
+        if run.error is None:
+            run.error = error
+        try:
+            info = super().handle_failure(task, request, **options)
+        except BaseException as raised:
+            is_stored = isinstance(raised, Exception) or _was_raised_in("on_failure", raised)
+            if is_stored and not _was_raised_in("mark_as_failure", raised):
+                run.outcome = self
+            raise
+        run.outcome = self
+        return info
+
+
+def _was_raised_in(method: str, error: BaseException) -> bool:
+    """Returns whether the exception has passed through this method of the task or its result backend."""
+    return any(frame.f_code.co_name == method for frame, _ in walk_tb(error.__traceback__))

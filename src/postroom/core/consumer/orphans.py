@@ -1,0 +1,222 @@
+"""Finds out what became of a redelivered event whose start was recorded, before it is declared lost.
+
+The broker redelivers such an *orphan* both when its consumer has died and when it has only lost its connection, and
+the event is still running. So a consumer that reconnects appends to a stream which of these events it still runs, and
+how the others have ended. The consumer that holds the orphan reads the stream, and carries out the verdict that it
+finds there. Only after ``LOST_AFTER`` seconds without a report does it count a crash.
+
+The stream has no payloads and no error messages, because ``erase`` cannot reach it.
+"""
+
+import asyncio
+import hashlib
+import logging
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.verdict import Ack, Bury, Reschedule, Verdict
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.stream import RECENT_SUFFIX, STREAM_RETENTION
+from postroom.brokers.base import Broker
+from postroom.errors import PostroomError
+
+from .choice import in_short
+from .in_flight import Detached, InFlight, InFlightEvent, Mark, mark_of
+from .log import name
+from .queue_state import QueueState
+from .settlement import Settlement
+
+log = logging.getLogger("postroom")
+
+STREAM: Final = "orphans" + RECENT_SUFFIX
+LOST_AFTER: Final = 60.0  # seconds without a report, counted while the consumer that holds the orphan is connected
+HEARTBEAT_INTERVAL: Final = 10.0
+REPORT_INTERVAL: Final = 1.0
+CHECK_INTERVAL: Final = 0.5
+PUBLISH_TIMEOUT: Final = 5.0
+MAX_KNOWN: Final = 200_000  # verdicts that a reader keeps
+_REPORTED_HEADERS: Final = (h.ATTEMPTS, h.CRASHES, h.FIRST_FAILED, h.DIED, h.HOST, h.BURYING, h.UNRECORDED)
+
+
+class Report(Struct, omit_defaults=True):
+    """An entry of the stream. It names events by ``_digest``, and has the headers that a verdict changes."""
+
+    running: list[str] = []
+    done: list[str] = []
+    buried: dict[str, Headers] = {}
+    rescheduled: dict[str, Headers] = {}
+
+
+class OrphanReporter:
+    """Reports on the events whose deliveries this consumer has lost, if their queue ``records_starts``."""
+
+    def __init__(
+        self, broker: Broker, in_flight: InFlight, queues: Mapping[str, QueueState], is_connected: Callable[[], bool]
+    ) -> None:
+        self._broker = broker
+        self._in_flight = in_flight
+        self._queues = queues
+        self._is_connected = is_connected
+        self._tasks = BackgroundTasks()
+        self._reported: dict[Mark, Detached] = {}
+        self._reported_at = -math.inf
+        self._problem = ""
+
+    def start(self) -> None:
+        """Starts reporting, until none of the events is running any more."""
+        if all(task.done() for task in self._tasks.running) and self._broker.other_processes:
+            self._tasks.start(self._keep_reporting())
+
+    async def finish(self) -> None:
+        """Makes one last attempt to report, if anything is left."""
+        if self._tasks.running:
+            self._tasks.cancel()
+            await self._report(self._events())
+
+    async def _keep_reporting(self) -> None:
+        while (events := self._events()) != self._reported or any(each.verdict is None for each in events.values()):
+            await self._report(events)
+            await asyncio.sleep(REPORT_INTERVAL)
+
+    def _events(self) -> dict[Mark, Detached]:
+        queues = {queue.name for queue in self._queues.values() if queue.declaration.policy.records_starts}
+        return self._in_flight.detached(queues) if queues else {}
+
+    async def _report(self, events: dict[Mark, Detached]) -> None:
+        """Reports the running events and the new verdicts, if anything has changed or a heartbeat is due."""
+        if not self._is_connected():  # only the reconnection tells whether the outcomes are void
+            return
+        report, now = Report(), time.monotonic()
+        if events == self._reported and now < self._reported_at + HEARTBEAT_INTERVAL:
+            return
+        for mark, event in events.items():
+            if event.verdict is None:
+                report.running.append(_digest(mark))
+            elif event == self._reported.get(mark):
+                continue
+            elif isinstance(event.verdict, Ack):
+                report.done.append(_digest(mark))
+            elif isinstance(event.verdict, Bury):
+                report.buried[_digest(mark)] = _without_texts(event.verdict.headers)
+            else:
+                report.rescheduled[_digest(mark, event.returns + 1)] = _without_texts(event.verdict.headers)
+        if report == Report() or await self._publish(report):
+            self._reported, self._reported_at = events, now
+
+    async def _publish(self, report: Report) -> bool:
+        message = Message(new_id(), msgspec.json.encode(report), {}, time.time())
+        try:
+            await asyncio.to_thread(self._broker.publish, STREAM, [message], 0, PUBLISH_TIMEOUT)
+        except PostroomError as error:
+            if not self._problem:
+                text = "the stream %s cannot be written, so other consumers may take this one's tasks for lost: %s"
+                log.warning(text, STREAM, error)
+            self._problem = str(error)
+            return False
+        self._problem = ""
+        return True
+
+
+class Orphans:
+    """Holds orphans in ``QueueState.orphans`` until the stream has their verdict, or they count as lost."""
+
+    def __init__(self, broker: Broker, settlement: Settlement, queues: Mapping[str, QueueState]) -> None:
+        self._broker = broker
+        self._settlement = settlement
+        self._queues = queues
+        self._tasks = BackgroundTasks()
+        self._watching: asyncio.Task[None] | None = None
+        self._running: set[str] = set()  # reported since the last check
+        self._verdicts: OrderedDict[str, Verdict] = OrderedDict()
+
+    def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
+        log.warning(
+            "%s may still run in a consumer that has lost its connection; waiting up to %g s for its report",
+            in_short([name(event.delivery) for event in events]),
+            LOST_AFTER,
+        )
+        queue.orphans.update(dict.fromkeys(events, time.monotonic()))
+        if self._watching is None or self._watching.done():
+            self._watching = self._tasks.start(self._watch())
+
+    async def close(self) -> None:
+        self._tasks.cancel()
+        await self._tasks.wait(PUBLISH_TIMEOUT)
+
+    async def _watch(self) -> None:
+        reading = self._tasks.start(self._follow())
+        while any(queue.orphans for queue in self._queues.values()):
+            await asyncio.sleep(CHECK_INTERVAL)
+            for queue in self._queues.values():
+                for event in list(queue.orphans):
+                    self._check(event, queue)
+            self._running.clear()
+        reading.cancel()
+        self._verdicts.clear()
+
+    def _check(self, event: InFlightEvent, queue: QueueState) -> None:
+        mark, now = mark_of(event.delivery), time.monotonic()
+        verdict = self._verdicts.get(_digest(mark)) or self._verdicts.get(_digest(mark, event.delivery.returns))
+        if verdict is not None:
+            del queue.orphans[event]
+            self._settlement.ended_elsewhere(event, _with_headers_of(event, verdict))
+        elif _digest(mark) in self._running:
+            queue.orphans[event] = now
+        elif now - queue.orphans[event] >= LOST_AFTER:
+            del queue.orphans[event]
+            log.warning("%s counts as lost: no consumer has reported it for %g s", name(event.delivery), LOST_AFTER)
+            self._settlement.crashed(event, WITH_CONSUMER)
+
+    async def _follow(self) -> None:
+        while True:
+            reader = self._broker.reader(STREAM, None, STREAM_RETENTION)
+            try:
+                while True:
+                    self._learn(filter(None, (entry.decode(Report) for entry in await reader.read())))
+            except PostroomError as error:
+                log.warning("the stream %s cannot be read, so running tasks may be taken for lost: %s", STREAM, error)
+            finally:
+                await reader.close()
+            await asyncio.sleep(HEARTBEAT_INTERVAL)
+
+    def _learn(self, reports: Iterable[Report]) -> None:
+        for report in reports:
+            self._running.update(report.running)
+            self._verdicts.update(dict.fromkeys(report.done, Ack()))
+            self._verdicts.update({key: Bury(headers) for key, headers in report.buried.items()})
+            self._verdicts.update({key: Reschedule(headers, 0.0) for key, headers in report.rescheduled.items()})
+        while len(self._verdicts) > MAX_KNOWN:
+            self._verdicts.popitem(last=False)
+
+
+def _digest(mark: Mark, returns: int | None = None) -> str:
+    """Returns a short name for an event, or with ``returns`` for one of its deliveries. The verdict to run an event
+    again holds only for the next delivery: if the record of its start was lost, that consumer may have started it."""
+    return hashlib.blake2b(ascii((*mark, returns)).encode(), digest_size=8).hexdigest()
+
+
+def _without_texts(headers: Headers) -> Headers:
+    """Returns the headers that a report may have. Of an exception, only its type is left."""
+    kept = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
+    if h.LAST_ERROR in headers:
+        kept[h.LAST_ERROR] = h.text(headers, h.LAST_ERROR).partition(":")[0]
+    return kept
+
+
+def _with_headers_of(event: InFlightEvent, reported: Verdict) -> Verdict:
+    if isinstance(reported, Ack):
+        return reported
+    headers = h.rescheduled(event.delivery.message.headers) | reported.headers
+    if h.DIED in headers:
+        host = h.text(headers, h.HOST)
+        headers[h.REASON] = f"it failed on {host} after that consumer had lost its connection; its log has the error"
+    return msgspec.structs.replace(reported, headers=headers)
