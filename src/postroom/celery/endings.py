@@ -97,15 +97,19 @@ def fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
             _call_handler(
                 task, task.after_return, states.FAILURE, error, context.id, context.args, context.kwargs, None
             )
-        signals.task_failure.send(
-            sender=task,
-            task_id=context.id,
-            exception=error,
-            args=context.args,
-            kwargs=context.kwargs,
-            traceback=error.__traceback__,
-            einfo=info,
-        )
+        send_failure(task, context, error)
+
+
+def send_failure(task: Task, context: Context, error: BaseException) -> None:
+    signals.task_failure.send(
+        sender=task,
+        task_id=context.id,
+        exception=error,
+        args=context.args,
+        kwargs=context.kwargs,
+        einfo=_info_of(error),
+        traceback=error.__traceback__,
+    )
 
 
 def revoke(task: Task, request: dict[str, Any], reason: str, signum: int | None = None) -> None:
@@ -139,7 +143,8 @@ def _exception_of(task: Task, last_error: str) -> BaseException:
     path, _, text = last_error.partition(": ")
     module, _, name = path.rpartition(".")
     if not name.isidentifier() or " " in module:
-        return WorkerLostError(f"Worker exited prematurely: {last_error}.")
+        module, name = WorkerLostError.__module__, WorkerLostError.__name__
+        text = f"Worker exited prematurely: {last_error}."
     if path == ResultNotStored.__name__:
         return ResultNotStored(text)
     stored = {"exc_module": module or "builtins", "exc_type": name, "exc_message": [text]}

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.base import exception_text
 
-from .endings import ResultNotStored
+from .endings import ResultNotStored, send_failure
 
 
 class Progress(Struct):
@@ -54,6 +54,7 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
             is_stored = isinstance(raised, Exception) or _was_raised_in("on_failure", raised)
             if is_stored and not _was_raised_in("mark_as_failure", raised):
                 run.outcome = self
+                send_failure(task, request, error)  # the tracer sends it only after ``on_failure`` has returned
             raise
         run.outcome = self
         return info

@@ -58,11 +58,11 @@ class TaskRunner:
         soft = soft or task.soft_time_limit or self._soft_time_limit
         if h.CRASHES in history and not _runs_again(task, request, history, hard):
             return
-        if signals.task_received.receivers:
-            signals.task_received.send(sender=None, request=Context(request, name=task.name, task_name=task.name))
         if request["expires"] and self._moment(request["expires"]) <= attempt.clock():
             endings.revoke(task, request, "expired")
             raise Drop("it has expired")
+        if signals.task_received.receivers:
+            signals.task_received.send(sender=None, request=Context(request, name=task.name, task_name=task.name))
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result
         if hard or soft:
             _limit(attempt, hard, soft)
@@ -115,9 +115,8 @@ def _is_redelivered(history: Headers) -> bool:
 
 
 def _runs_again(task: Task, request: dict[str, Any], history: Headers, time_limit: float | None) -> bool:
-    """Returns whether a task runs again after its process has died. Returns False if it had succeeded, or after
-    publishing its retry as a new event. If it must not be repeated, this stores its failure and raises Bury.
-    ``history`` has the headers of its event."""
+    """Returns whether a task runs again after its process has died. Returns False if it had succeeded. If it must
+    not be repeated, this stores its failure and raises Bury. ``history`` has the headers of its event."""
     how = h.text(history, h.LAST_ERROR)
     overdue = how.endswith(blame.OVERDUE)
     lost = exceptions.WorkerLostError(f"Worker exited prematurely: {how}.")
@@ -128,13 +127,8 @@ def _runs_again(task: Task, request: dict[str, Any], history: Headers, time_limi
         repeatable = not getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
     elif how.endswith((blame.WITH_CONSUMER, blame.BY_CONSUMER, blame.REWOUND)):
         repeatable = True
-    elif not getattr(task, "retry_on_worker_lost", False):
-        repeatable = bool(task.reject_on_worker_lost)
-    elif task.max_retries is None or request["retries"] < task.max_retries:
-        endings.retry(task, request, lost)
-        return False
     else:
-        repeatable = False
+        repeatable = _retry_if_lost(task, request, lost)
     crashes = h.number(history, h.CRASHES)
     if task.acks_late and repeatable and crashes < MAX_RUNS:
         return True
@@ -151,11 +145,26 @@ def _runs_again(task: Task, request: dict[str, Any], history: Headers, time_limi
     raise Bury(f"{exception_text.sentence(error)} {why}, so it is not run again") from error
 
 
+def _retry_if_lost(task: Task, request: dict[str, Any], lost: exceptions.WorkerLostError) -> bool:
+    """Publishes a retry and raises Republished if the task has ``retry_on_worker_lost`` and retries left. Otherwise
+    returns whether its options ask for a redelivery after the loss of its process."""
+    if not getattr(task, "retry_on_worker_lost", False):
+        return bool(task.reject_on_worker_lost)
+    if task.max_retries is not None and request["retries"] >= task.max_retries:
+        return False
+    endings.retry(task, request, lost)
+    raise Republished(exception_text.sentence(lost))
+
+
 def _end_untraced(task: Task, request: dict[str, Any], error: BaseException) -> NoReturn:
-    """Fails a task with an exception that has escaped from its tracer, and raises Bury."""
+    """Fails a task with an exception that has escaped from its tracer, and raises Bury. An exit counts as the loss
+    of its process, after which the task may run again."""
     failure = error
     if isinstance(error, SystemExit | KeyboardInterrupt | MemoryError):  # these would end a process of Celery's
         failure = exceptions.WorkerLostError(f"Worker exited prematurely: {error!r}.")
+        is_open = not endings.has_ended(task, request, [states.SUCCESS])
+        if is_open and _retry_if_lost(task, request, failure) and task.acks_late:
+            raise Retry(exception_text.sentence(failure), after=0, max_attempts=MAX_RUNS) from error
     _fail(task, request, failure)
     raise Bury(exception_text.sentence(failure)) from error
 

@@ -206,7 +206,7 @@ def _digest(mark: Mark, returns: int | None = None) -> str:
 
 def _without_texts(headers: Headers) -> Headers:
     """Returns the headers that a report may have. Of an exception, only its type is left."""
-    kept = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
+    kept: Headers = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
     if h.LAST_ERROR in headers:
         kept[h.LAST_ERROR] = h.text(headers, h.LAST_ERROR).partition(":")[0]
     return kept
