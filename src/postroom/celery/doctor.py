@@ -20,6 +20,7 @@ from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.extend import Broker, Extension, Figures, assignments, current
 
 from .compatibility import Group, Support
+from .publishing import LOCKING_BASES
 from .queues import priorities
 from .usage import Use, not_honoured, own_tasks
 
@@ -31,8 +32,6 @@ STEP_METHODS: Final = (
     *("include", "create", "start", "stop", "close", "terminate", "shutdown"),
     *("register_with_event_loop", "get_consumers"),
 )
-KNOWN_PUBLISHERS: Final = ("celery.", "celery_once.", "celery_singleton.")
-"""The packages whose ``apply_async`` leaves nothing behind after a rollback."""
 PICKLE: Final = ("pickle", "application/x-python-serialize")
 
 
@@ -187,9 +186,9 @@ def _side_effects(app: Celery) -> Iterator[Finding]:
     classes = {
         f"{base.__module__}.{base.__name__}"
         for task in own_tasks(app)
-        if not hasattr(task, "outbox")
+        if not hasattr(task, "outbox") and LOCKING_BASES.isdisjoint(base.__module__ for base in type(task).__mro__)
         for base in type(task).__mro__
-        if vars(base).keys() & {"apply_async", "delay"} and not base.__module__.startswith(KNOWN_PUBLISHERS)
+        if vars(base).keys() & {"apply_async", "delay"} and not base.__module__.startswith("celery.")
     }
     if classes:
         yield Finding.warning(
