@@ -33,6 +33,7 @@ def caller(request, tmp_path):
 def test_revoking_and_inspecting(caller, caplog):
     inspect = app.control.inspect()
     assert inspect.ping() is None
+    app.control.revoke("", terminate=True)  # as for a model whose task was never published
     record.delay("waiting").revoke()
     record.apply_async(["far"], countdown=7 * 86400).revoke()
     stamped = record.s("stamped")

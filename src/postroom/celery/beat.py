@@ -102,11 +102,11 @@ class Beat(Extension):
         assign_queue(_queue(name), every=schedule)(publish_task)
         self._entries[name] = fields
 
-    def before_serving(self, queues: Sequence[str]) -> bool:
+    def before_serving(self, queues: Sequence[str]) -> None:
         """Sends ``beat_init`` if this consumer runs entries, and warns if a receiver adds or removes any."""
         is_serving = any(queue.startswith((CELERY_PREFIX, BEAT_PREFIX)) for queue in queues)
         if not (is_serving and self._entries and signals.beat_init.receivers):
-            return False
+            return
         service = Service(self._app, scheduler_cls=Scheduler)
         service.scheduler = Scheduler(self._app, lazy=True)
         service.scheduler.update_from_dict(self._entries)
@@ -117,7 +117,6 @@ class Beat(Extension):
                 " instead",
                 ", ".join(sorted(changed)),
             )
-        return False
 
     def check(self, queue: str) -> None:
         if queue == celery_queue(self._app.conf.task_default_queue):

@@ -175,7 +175,7 @@ def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
 
 
 def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
-    wanted = [str(each) for each in ids]
+    wanted = [str(each) for each in ids if each]
     revocations.revoke(list(wanted), terminate)
     for task_id in wanted:
         if (waiting := uncommitted_task(task_id)) is not None:

@@ -8,9 +8,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from postroom.base.text.printable import show
+from postroom.base.wire.reserved_names import records_starts
 from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker
 from postroom.core.consumer.metrics_records import METRICS
+from postroom.core.consumer.orphans import STREAM as ORPHANS
 from postroom.core.consumer.schedule_publisher import stream_of
 from postroom.core.history.store import UNRECORDED
 from postroom.core.history.stream import STREAM as HISTORY
@@ -59,6 +61,8 @@ def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
             yield from (CANCELLED, AUDIT_STREAM)
         if settings().alerts is not None:
             yield ALERTS_STREAM
+    if any(map(records_starts, queues or registry.assignments())):
+        yield ORPHANS
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None and (not queues or name in queues):
             yield stream_of(name)

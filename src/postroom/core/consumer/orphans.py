@@ -37,7 +37,7 @@ from .settlement import Settlement
 
 log = logging.getLogger("postroom")
 
-STREAM: Final = "orphans" + RECENT_SUFFIX
+STREAM: Final = "postroom.orphans" + RECENT_SUFFIX  # restricted accounts on RabbitMQ may read names with this prefix
 LOST_AFTER: Final = 60.0  # seconds without a report, counted while the consumer that holds the orphan is connected
 HEARTBEAT_INTERVAL: Final = 10.0
 REPORT_INTERVAL: Final = 1.0
