@@ -40,6 +40,7 @@ SOAKS = {
     "error-flood": "reports thousands of errors a second from four processes, which make one mail",
     "wagtail": "installs Wagtail from PyPI: its tasks keep its indexes right, also if pages are deleted at once",
     "celery": "downloads Celery's integration tests, and runs them with PostgreSQL as broker and result backend",
+    "celery-differential": "runs generated programs on Celery's worker and on Postroom, and compares their outcomes",
     "celery-kills": "kills processes 30 times during 10,000 of Celery's tasks, on Postroom and on Celery's worker",
     "broker-away": "stops the broker for a minute while a web server publishes in transactions and two relays run",
 }
@@ -69,6 +70,7 @@ BENCHES = {
 BROKERS = ("sqlite", "rabbitmq", "postgresql")
 ON_EACH_BROKER = (
     "chaos",
+    "celery-differential",
     "poison-neighbours",
     "hostile-workers",
     "rubbish-in",
@@ -93,7 +95,11 @@ ON_EACH_BROKER = (
     "wagtail",
 )
 ON_SERVERS = ("deploy", "night")  # cases for each broker that has a server
-SEEDED = {"chaos": ("seed", "seconds", "framework"), "simulation": ("seed", "seconds")}
+SEEDED = {
+    "chaos": ("seed", "seconds", "framework"),
+    "simulation": ("seed", "seconds"),
+    "celery-differential": ("seed", "seconds"),
+}
 DATABASES = ("activity",)  # cases that run on several databases
 
 
@@ -104,9 +110,9 @@ def main() -> int:
     parser.add_argument("--broker", choices=BROKERS)
     parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
     parser.add_argument("--row", help="only this part of a case that has rows")
-    parser.add_argument("--seed", type=int, help="chaos and simulation: the seed of the first round")
+    parser.add_argument("--seed", type=int, help="seeded soaks: the seed of the first round")
     parser.add_argument(
-        "--seconds", type=float, help="chaos and simulation: for how long rounds begin; night: the healthy load"
+        "--seconds", type=float, help="seeded soaks: for how long rounds begin; night: the healthy load"
     )
     parser.add_argument(
         "--framework", choices=("django", "sqlalchemy", "async-sqlalchemy"), help="the soak chaos: that of all rounds"
@@ -121,7 +127,7 @@ def main() -> int:
         return 0
     if args.case not in cases:
         parser.error(f"no {args.kind} {args.case!r}; there are {', '.join(cases)}")
-    name = f"{args.case}.soak" if args.case in SEEDED else args.case.replace("-", "_")
+    name = args.case.replace("-", "_") + ".soak" * (args.case in SEEDED)
     module = importlib.import_module(f"benchmarks.{package}.{name}")
     seeded = {
         option: value for option in ("seed", "seconds", "framework") if (value := getattr(args, option)) is not None
