@@ -48,7 +48,7 @@ def record(app: Celery, queue: str, message: Message) -> None:
         return
     call = msgspec.json.decode(message.body, type=TaskMessage)
     task, request = describe(app, call)
-    if headers[h.UNRECORDED] != Ending.FAILED:
+    if headers[h.UNRECORDED] in (Ending.CANCELLED, Ending.DISCARDED):
         if not has_ended(task, request):
             revoke(task, request, "terminated", signal.SIGTERM)
     elif call.task not in app.tasks:
@@ -85,15 +85,16 @@ def has_ended(task: Task, request: dict[str, Any], among: Collection[str] = OUTC
 
 
 def fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
-    """Stores a task's failure, fails its chain and its chord, calls its errbacks and sends ``task_failure``. For
-    TimeLimitExceeded it also calls ``on_failure`` and ``after_return``. Raises if the backend or the broker fails."""
+    """Stores a task's failure, fails its chain and its chord, calls its errbacks and sends ``task_failure``. It calls
+    the task's handlers only for the errors for which Celery does. Raises if the backend or the broker fails."""
     context, info = Context(request), _info_of(error)
     if isinstance(error, ResultNotStored):  # its successors are running
         context.errbacks = context.chain = None
     task.backend.mark_as_failure(context.id, error, request=context, store_result=_stores_errors(task, context))
     with _as_current(task, context):
-        if isinstance(error, TimeLimitExceeded):
+        if isinstance(error, TimeLimitExceeded | ResultNotStored):
             _call_handler(task, task.on_failure, error, context.id, context.args, context.kwargs, info)
+        if isinstance(error, TimeLimitExceeded):
             _call_handler(
                 task, task.after_return, states.FAILURE, error, context.id, context.args, context.kwargs, None
             )

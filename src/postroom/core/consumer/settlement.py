@@ -227,7 +227,10 @@ class Settlement:
             return
         verdict = policy.after_crash(event.delivery.message, how, self.limits(event), self.moment())
         self._note_failure(event.delivery, f"a crash: its executor {how}", "", _fate(verdict))
-        self._log.verdict(event.delivery, verdict, seconds, error=f"its executor {how}")
+        if isinstance(verdict, Reschedule) and self._is_unrecorded(event):  # its worker decides whether it runs again
+            self.cut_short([event], f"its executor {how}", seconds)
+        else:
+            self._log.verdict(event.delivery, verdict, seconds, error=f"its executor {how}")
         if isinstance(verdict, Bury) and self._is_unrecorded(event):
             verdict = policy.unrecorded(verdict, Ending.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
