@@ -349,3 +349,95 @@ def test_an_executor_flushes_sentry_although_it_skips_the_exit_handlers_of_the_i
     shop.run("-m", "postroom", "process_queue", "--all", "-c", "1", "--until-empty")
     assert shop.records("sent") == [["hello"]]
     assert shop.records("exit") == [["task"], ["import"]]
+
+
+def test_a_thread_of_worker_process_init_does_not_hold_up_the_next_executor(local: Project) -> None:
+    source = """
+        import threading
+
+        app.conf.worker_max_tasks_per_child = 1
+        app.loader.on_worker_shutdown = lambda: record("loader")
+
+        @signals.worker_process_init.connect
+        def serve(**_):
+            threading.Thread(target=threading.Event().wait).start()
+
+        @app.task
+        def later():
+            threading.Timer(1.5, record, ["later"]).start()
+        """
+    shop = Shop(local, source)
+    shop.python('later.delay(); note.delay("next")')
+    with shop.worker("--all", "-c", "1", "--grace", "3600"):
+        shop.until(lambda: shop.records("next"))
+    assert shop.records() == [["later"], ["next"], ["loader"]]
+
+
+def test_a_thread_pool_stays_as_it_is_after_a_task_has_needed_the_main_thread(local: Project) -> None:
+    source = """
+        import threading
+
+        app.conf.worker_pool = "threads"
+        barrier = threading.Barrier(2)
+        signals.worker_init.connect(lambda **_: record("init", os.getpid()), weak=False)
+
+        @app.task(bind=True)
+        def alarm(self, can_store):
+            record("alarm")
+            if not can_store:  # so another process records the failure
+                self.backend.store_result = None
+            signal.signal(signal.SIGALRM, print)
+
+        @app.task
+        def meet():
+            barrier.wait()
+            record("met", os.getpid())
+        """
+    shop = Shop(local, source)
+    shop.python('alarm.delay(True); alarm.apply_async([False], task_id="it")')
+    with shop.worker("--all", "-c", "2"):
+        shop.until(lambda: len(shop.dead()) == 2 or len(shop.records("alarm")) > 2)
+        assert len(shop.records("alarm")) == 2
+        shop.python("meet.delay(); meet.delay()")
+        shop.until(lambda: len(shop.records("met")) == 2)
+    assert shop.records("met") == shop.records("init") * 2
+    assert shop.result("it") == ("FAILURE", "ValueError")
+
+
+def test_a_soft_time_limit_interrupts_a_query_during_the_shutdown(local: Project) -> None:
+    source = """
+        @app.task(soft_time_limit=2)
+        def query():
+            from django.db import connection
+            record("started")
+            connection.cursor().execute("WITH n AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT count(*) FROM n")
+        """
+    shop = Shop(local, source)
+    (shop.folder / "settings.py").write_text(SETTINGS)
+    shop.environment |= {"DJANGO_SETTINGS_MODULE": "settings", "POSTROOM_CELERY": "", "POSTROOM_BROKER": ""}
+    shop.python('query.apply_async(task_id="it")')
+    with shop.worker(command=("-m", "django")):
+        shop.until(shop.records)
+    assert shop.result("it") == ("FAILURE", "SoftTimeLimitExceeded")
+
+
+def test_task_unknown_and_task_rejected_are_sent(local: Project) -> None:
+    source = """
+        @signals.task_unknown.connect
+        def unknown(name, id, message, exc, **_):
+            record("unknown", name, id, message.headers["id"], type(exc).__name__)
+
+        @signals.task_rejected.connect
+        def rejected(message, exc, **_):
+            record("rejected", message.properties["correlation_id"], type(exc).__name__)
+        """
+    shop = Shop(local, source)
+    shop.python('app.send_task("new", task_id="a"); note.apply_async(task_id="b", serializer="pickle")')
+    impatient = (
+        "import runpy, postroom.base.policy.verdict as verdict; verdict.NEWER_CODE_TIMEOUT = -1.0;"
+        "runpy.run_module('postroom', run_name='__main__')"
+    )
+    with shop.worker(command=("-c", impatient)):
+        shop.until(lambda: len(shop.dead()) == 2)
+    assert shop.records("unknown") == [["new", "a", "a", "NotRegistered"]]
+    assert shop.records("rejected") == [["b", "ContentDisallowed"]]

@@ -89,7 +89,8 @@ GROUPS: Final = (
         "running tasks",
         settings="task_time_limit task_soft_time_limit task_default_rate_limit worker_disable_rate_limits",
         options="time_limit soft_time_limit rate_limit throws",
-        signals="task_received task_prerun task_postrun task_success task_failure task_internal_error task_revoked",
+        signals="""task_received task_prerun task_postrun task_success task_failure task_internal_error task_revoked
+            task_unknown task_rejected""",
     ),
     Group(
         Support.HONOURED,
@@ -119,9 +120,14 @@ GROUPS: Final = (
     Group(
         Support.HONOURED,
         "the worker",
-        settings="worker_concurrency worker_max_tasks_per_child worker_max_memory_per_child",
+        settings="worker_concurrency",
         signals="""celeryd_init celeryd_after_setup worker_init worker_process_init worker_process_shutdown
             worker_ready worker_shutting_down worker_shutdown""",
+    ),
+    Group(
+        Support.HONOURED,
+        "the prefork pool only, as in Celery",
+        settings="worker_max_tasks_per_child worker_max_memory_per_child",
     ),
     Group(
         Support.HONOURED,
@@ -240,12 +246,6 @@ GROUPS: Final = (
         "use --health for a liveness probe",
         signals="heartbeat_sent",
         is_problem=True,
-    ),
-    Group(
-        Support.UNSUPPORTED,
-        "an unknown task waits for newer code, and an unreadable message becomes a dead letter",
-        "use on_buried",
-        signals="task_unknown task_rejected",
     ),
     Group(
         Support.UNSUPPORTED,

@@ -26,7 +26,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 
 from .backend import Backend
-from .message import TaskMessage, add_body, request_of
+from .message import TaskMessage, add_body, envelope_of, request_of
 
 log = logging.getLogger("postroom")
 
@@ -52,7 +52,9 @@ def record(app: Celery, queue: str, message: Message) -> None:
         if not has_ended(task, request):
             revoke(task, request, "terminated", signal.SIGTERM)
     elif call.task not in app.tasks:
-        fail(task, request, NotRegistered(call.task))
+        error = NotRegistered(call.task)
+        fail(task, request, error)
+        signals.task_unknown.send(sender=None, message=envelope_of(call), exc=error, name=call.task, id=request["id"])
     elif not has_ended(task, request, [states.SUCCESS]):  # after a stored failure, the errbacks may be missing
         fail(task, request, _exception_of(task, h.text(headers, h.LAST_ERROR)))
 

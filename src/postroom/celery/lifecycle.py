@@ -3,6 +3,8 @@
 import logging
 import multiprocessing
 import os
+import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -14,11 +16,13 @@ import billiard.util
 from celery import Celery, _state, signals
 from celery.app import trace
 from celery.fixups.django import DjangoFixup
+from celery.loaders.base import BaseLoader
 from celery.utils.log import ColorFormatter, mlevel
 from celery.utils.nodenames import default_nodename
 from kombu.common import Broadcast
 
 from postroom.base.policy.report import ConsumerMoment
+from postroom.base.system import process_hooks
 from postroom.base.text.log_lines import Escaping, Lines
 from postroom.base.wire.reserved_names import celery_queue
 from postroom.extend import PoolFlags
@@ -28,6 +32,7 @@ from .queues import names
 
 MAX_THREADS: Final = 1000  # as for --threads; a pool of greenlets may be far larger
 GREEN_POOLS: Final = ("gevent", "eventlet")
+THREAD_TIMEOUT: Final = 1.0  # seconds that an exit waits for the threads of worker_process_init
 
 
 class Lifecycle:
@@ -81,8 +86,9 @@ class Lifecycle:
 
     @property
     def announces(self) -> bool:
-        """Whether any signal of ``announce`` has a receiver."""
-        return any(
+        """Whether any signal of ``announce`` has a receiver, or the loader has a hook for the shutdown."""
+        hook = getattr(self.app.loader.on_worker_shutdown, "__func__", None)
+        return hook is not BaseLoader.on_worker_shutdown or any(
             each.receivers for each in (signals.worker_ready, signals.worker_shutting_down, signals.worker_shutdown)
         )
 
@@ -119,16 +125,21 @@ class Lifecycle:
         if conf.worker_redirect_stdouts and not self._has_own_logging:
             self.app.log.redirect_stdouts(conf.worker_redirect_stdouts_level)
         _state._set_task_join_will_block(not self._has_pool(*GREEN_POOLS))
+        earlier = _non_daemon_threads()
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=self.hostname)
+        services = _non_daemon_threads() - earlier
         yield
         signals.worker_process_shutdown.send(sender=self.hostname, pid=os.getpid(), exitcode=0)
+        if services and self.forks and os.getpid() != self.pid:
+            threading.Thread(target=_exit_despite, args=(services,), name="postroom-exit", daemon=True).start()
 
     def announce(self, moment: ConsumerMoment) -> None:
         if moment == "ready":
             signals.worker_ready.send(sender=self)
         elif moment == "stopping":
             signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+            self.app.loader.shutdown_worker()
         else:
             signals.worker_shutdown.send(sender=self)
 
@@ -190,3 +201,21 @@ class Lifecycle:
             else:
                 handler.formatter.use_color = False  # its colours could not be told from those in a task's error
                 handler.setFormatter(Escaping(handler.formatter))
+
+
+def _non_daemon_threads() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.is_alive() and not thread.daemon}
+
+
+def _exit_despite(services: set[threading.Thread]) -> None:
+    """Ends this process if only these threads keep it alive, because its successor is waiting. A process of Celery's
+    pool does not join its threads, so applications need not stop them."""
+    for thread in _non_daemon_threads() - services:  # including the main thread
+        thread.join()
+    time.sleep(THREAD_TIMEOUT)
+    if any(thread.is_alive() for thread in services):
+        try:
+            process_hooks.at_exit()
+            logging.shutdown()
+        finally:
+            os._exit(0)

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import msgspec
-from kombu import compression, serialization
+from kombu import Message, compression, serialization
 from kombu.utils import json
 from msgspec import Raw, Struct
 
@@ -125,6 +125,12 @@ def add_body(request: dict[str, Any], message: TaskMessage, accept: Collection[s
     """Adds the arguments and the canvas to a request. Raises what ``body_of`` raises."""
     args, kwargs, canvas = body_of(message, accept)
     request.update(canvas, args=args, kwargs=kwargs)
+
+
+def envelope_of(message: TaskMessage) -> Message:
+    """Returns kombu's message for the receivers of a signal. It has neither a body nor a channel."""
+    properties = properties_of(message)
+    return Message(headers=headers_of(message), properties=properties, delivery_info=properties.get("delivery_info"))
 
 
 def _dumps(value: Mapping[str, Any]) -> Raw:

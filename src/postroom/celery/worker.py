@@ -23,7 +23,7 @@ from postroom.base.wire.message import Headers
 from postroom.extend import Attempt, current_attempt
 
 from . import async_tasks, endings
-from .message import TaskMessage, add_body, request_of
+from .message import TaskMessage, add_body, envelope_of, request_of
 from .queues import MAX_RUNS
 from .tracer import Progress, build_tracer, progress
 
@@ -99,7 +99,10 @@ class TaskRunner:
             add_body(request, message, self._accept)
         except (ContentDisallowed, DecodeError) as error:
             _fail(task, request, error)
-            advice = ": add it to accept_content" if isinstance(error, ContentDisallowed) else ""
+            advice = ""
+            if isinstance(error, ContentDisallowed):
+                advice = ": add it to accept_content"
+                signals.task_rejected.send(sender=None, message=envelope_of(message), exc=error)
             raise Bury(exception_text.sentence(error) + advice) from error
         return request
 

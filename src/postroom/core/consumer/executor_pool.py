@@ -111,6 +111,10 @@ class ExecutorPool:
     def _is_process_pool(self) -> bool:
         return any(queue.policy.process_pool for queue in self.declarations)
 
+    def _has_chosen_pool(self, name: str) -> bool:
+        """Returns whether the application chooses the kind of pool for this queue, so it is never moved."""
+        return any(queue.name == name and queue.policy.process_pool for queue in self.declarations)
+
     def _can_run(self, queue: QueueState) -> bool:
         """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
         able = (executor for executor in self._members if executor.able)
@@ -220,7 +224,7 @@ class ExecutorPool:
 
     def _received(self, executor: ExecutorProcess, message: Any) -> None:
         match message:
-            case Failed() if _misplaced(executor, message):
+            case Failed() if _misplaced(executor, message) and not self._has_chosen_pool(message.queue):
                 self._move_to_main_thread(executor, message)
             case Failed(kind=FailureKind.FAILED) if executor.events[message.places[0]] in executor.excused:
                 self._run_again(executor, message, "another queue may have blocked its event loop")

@@ -287,8 +287,7 @@ class ExecutorProcess:
         reason = None if event.cancelled is not None or (event.noted and event in self.overdue) else busy.limit
         self._scoreboard.interrupt(busy.slot, busy.since, CANCELLED if reason is None else reason)
         self.signal(SOFT_LIMIT)
-        if not self.stopping:  # it would not read the message
-            self.send(Interrupted())
+        self.send(Interrupted())
 
     def dump_stacks(self) -> None:
         """Makes the executor write the stacks of all threads to stderr, by a signal if it does not answer in time."""

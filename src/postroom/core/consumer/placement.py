@@ -96,7 +96,8 @@ class Placement:
         recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
         template.has_main = declared.startup.main_process is not None
         is_parent = self._executors.make_main(first, declared, template)
-        if recycles or declared.startup.announces or sum(size.processes for _, size in groups) > 1:
+        runs_hooks = declared.startup.announces or template.has_main  # a new import would repeat the startup
+        if recycles or runs_hooks or sum(size.processes for _, size in groups) > 1:
             self._executors.make_template(first, declared, template)
         pools[0].start(None if is_parent else first)
         for pool in pools[1:]:

@@ -117,8 +117,7 @@ class Workers:
             elif isinstance(message, GetStacks):
                 self._send_stacks(message)
             elif isinstance(message, Interrupted):
-                for each in self._pool.threads:
-                    each.slot.unblock()
+                self._unblock()
             elif isinstance(message, DrainOutboxes):
                 drain = (self._drain_outboxes, message.queues)
                 threading.Thread(target=exit_on_error, args=drain, name="postroom-drain", daemon=True).start()
@@ -139,6 +138,12 @@ class Workers:
         for message in inbox:
             if isinstance(message, GetStacks):
                 self._send_stacks(message)
+            elif isinstance(message, Interrupted):
+                self._unblock()
+
+    def _unblock(self) -> None:
+        for each in self._pool.threads:
+            each.slot.unblock()
 
     def _send_stacks(self, request: GetStacks) -> None:
         if request.dump:
