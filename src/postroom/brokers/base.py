@@ -14,6 +14,8 @@ Add a new broker to ``connect``, to the import rules in ``pyproject.toml``, and,
 from abc import abstractmethod
 from typing import TYPE_CHECKING
 
+from postroom.base.wire.states import EventState
+
 from .interface.administration import Administration
 from .interface.asking import Asking
 from .interface.diagnosis import Diagnosis
@@ -43,6 +45,12 @@ class Broker(Publishing, Storage, Asking, Inspection, Administration, Diagnosis)
 
     file: "Path | None" = None
     """The file that stores the queues, if there is one."""
+
+    def shows_in_hand(self, queue: str, event_id: str) -> bool:
+        """Returns whether the broker knows that a consumer holds the event. It tells a consumer that does not answer
+        a question from an event that no consumer has. Raises BrokerError."""
+        found = self.find(queue, event_id) if self.knows_consumers else None
+        return found is not None and found.state is EventState.IN_HAND
 
     @abstractmethod
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:

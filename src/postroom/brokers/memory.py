@@ -31,7 +31,7 @@ from .interface.dead_letters import SweepAction
 from .interface.inspection import Figures, Found
 from .pending import Pending
 from .polling import PollingReader
-from .questions import Answer, AnswerCallback, Question
+from .questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
 from .session import Delivery, Listener, Session
 from .tables.results import InMemory
 
@@ -227,7 +227,10 @@ class MemoryBroker(Broker):
                 events[:] = [event for event in events if event.message.id != event_id]
             if len(state.ready) + len(state.delayed) < waiting:
                 return True
-        return self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id)) or False
+            is_held = any(each.message.id == event_id for its in self.sessions for each in its.held[queue].values())
+        until = time.monotonic() + ANSWER_TIMEOUT
+        answer = self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id))
+        return answer if is_held and time.monotonic() >= until else bool(answer)
 
     def _delete_held(self, queue: str, event_id: str) -> None:
         with self.lock:

@@ -8,9 +8,20 @@ from msgspec import Struct
 
 from postroom.base.policy.report import InHand, WorkerReport
 from postroom.base.wire.reserved_names import records_starts
+from postroom.errors import BrokerError
 
 ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""
+
+
+class Unconfirmed(BrokerError):
+    """The consumer that holds an event has not answered a request to cancel it, but may still carry it out."""
+
+    def __init__(self, queue: str, event_id: str) -> None:
+        super().__init__(
+            f"the consumer that holds {queue} {event_id} has not confirmed the request, and may be frozen or"
+            " disconnected. It may still carry it out: look at the event later, and try again if it is still there"
+        )
 
 
 class Cancelling(enum.StrEnum):

@@ -1,9 +1,13 @@
 """Cancelling events that a real consumer has."""
 
+import signal
+
 import pytest
 
 from postroom.base.wire import headers as h
 from postroom.brokers.questions import Cancelling
+from postroom.errors import BrokerError
+from postroom.operate.events import cancel_waiting_event, stop_running_event
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
@@ -47,6 +51,30 @@ def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStag
     assert letter.id == event
     assert "it was cancelled" in simulated.reasons("plain")[event]
     assert do == "in C" or "in act" in h.text(letter.headers, h.TRACEBACK)
+
+
+def test_a_consumer_that_does_not_answer_has_not_refused(stage: Stage) -> None:
+    (event,) = stage.publish("plain", {"do": "gate", "n": 1})
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.ns("begin"))
+    consumer.send_signal(signal.SIGSTOP)
+    try:
+        assert stage.broker.cancel("plain", event, running=False) is None
+    finally:
+        consumer.send_signal(signal.SIGCONT)
+        stage.open_gate()
+
+
+@pytest.mark.parametrize("command", [cancel_waiting_event, stop_running_event])
+def test_an_operator_learns_that_a_consumer_does_not_answer(simulated: SimulatedStage, command) -> None:
+    (event,) = simulated.publish("plain", {"do": "gate", "n": 1})
+    consumer = simulated.consumer("--queue", "plain")
+    simulated.until(lambda: simulated.ns("begin"))
+    consumer.send_signal(signal.SIGSTOP)
+    with pytest.raises(BrokerError, match="has not confirmed"):
+        command(simulated.broker, "plain", event)
+    assert command(simulated.broker, "plain", "unknown") is False
+    consumer.send_signal(signal.SIGCONT)
 
 
 def test_a_way_of_cancelling_that_this_version_does_not_know_is_refused(stage: Stage) -> None:

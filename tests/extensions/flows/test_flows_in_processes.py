@@ -1,6 +1,7 @@
 """Flows in real consumers: stops, kills, time limits, and notifications that are held up."""
 
 import importlib
+import signal
 import sys
 from contextlib import closing
 
@@ -109,3 +110,16 @@ def test_a_running_flow_is_interrupted_and_compensates(stage):
     assert cancel_event("trips", event, running=True) is True
     stage.until(lambda: list_flows("trips", "cancelled"))
     assert (stage.ns("begin"), stage.ns("end"), stage.ns("undone")) == (["never"], [], ["trip"])
+
+
+def test_a_flow_is_not_taken_from_a_consumer_that_does_not_answer(simulated):
+    importlib.import_module(APP)
+    event = queue_json_publish("trips", None)
+    consumer = simulated.consumer("--queue", "trips", app=APP)
+    simulated.until(lambda: simulated.ns("begin"))
+    consumer.send_signal(signal.SIGSTOP)
+    assert cancel_event("trips", event) is False
+    consumer.send_signal(signal.SIGCONT)
+    simulated.open_gate("never")
+    result(simulated, "trips", event)
+    assert simulated.ns("undone") == []

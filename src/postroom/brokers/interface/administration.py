@@ -24,7 +24,8 @@ class Administration(ABC):
         """Deletes an event that is delayed, ready or prefetched. With ``running``, also stops a running one.
 
         Returns False if the event keeps running, has already run, or does not exist. Returns None if the broker
-        cannot tell whether the event is in the queue; if it is, it will not run. Raises BrokerError."""
+        cannot tell whether the event is in the queue; if it is, it will not run. Also returns None if the consumer
+        that holds the event does not answer; it may still cancel the event later. Raises BrokerError."""
 
     def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
         """Deletes the delayed and ready events that ``which`` selects in one pass, and returns their number. It may

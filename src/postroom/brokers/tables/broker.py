@@ -207,12 +207,12 @@ class TableBroker(Broker):
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it; a started
-        event only with ``running``. Returns whether it was cancelled, and False if no consumer answers in time."""
+        event only with ``running``. Returns whether it was cancelled, or None if no consumer answers in time."""
         until = time.monotonic() + ANSWER_TIMEOUT
         while (deleted := self._delete_waiting(queue, event_id)) is None:
             answer = self._cancel_held(queue, event_id, running, lambda: self._delete_even_if_held(queue, event_id))
             if answer is not None or time.monotonic() > until:
-                return bool(answer)
+                return answer
         return deleted
 
     def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:

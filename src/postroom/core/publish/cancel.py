@@ -23,6 +23,9 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     an event that waits in its queue, and in a transaction, where the cancellation takes effect at the commit. The
     transaction and ``connection`` are those of ``queue_json_publish``.
 
+    It also returns None if the consumer that holds the event does not answer within 2 seconds. That event may be
+    cancelled later, or may run.
+
     If the queue's worker is declared ``once=True`` and ``running`` is not set, this always returns True or False: it
     records the event's id as done, in the open transaction if there is one. If the event is running, this waits for
     its end. An event that is published later with the same id will not run.

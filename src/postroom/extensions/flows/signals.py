@@ -213,8 +213,9 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
 
 
 def is_executing(store: FlowStore, flow: str) -> bool:
+    """Returns whether a consumer executes the flow, or may do so: it holds the flow's event and does not answer."""
     held = store.call(lambda: store.broker.look_in_hand(store.queue, flow))
-    return held is not None and held.running
+    return store.call(lambda: store.broker.shows_in_hand(store.queue, flow)) if held is None else held.running
 
 
 def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> bool | None:

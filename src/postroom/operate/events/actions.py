@@ -5,6 +5,7 @@ So it leaves alone an event that has arrived since the preview, or that has had 
 
 from collections import defaultdict
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,7 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
+from postroom.brokers.questions import Unconfirmed
 from postroom.extensions.flows.searched_rows import kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
@@ -122,7 +124,10 @@ def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
     if not has_flows:
         number = broker.cancel_many(queue, lambda each: h.STEP not in each.headers and _is_marked(queue, marks, each))
     rest = _waiting(broker, queue, marks, has_flows) if number < len(marks) else []
-    return number + sum(purge.cancel_waiting_event(broker, queue, event) is not False for event in rest)
+    for event in rest:
+        with suppress(Unconfirmed):
+            number += purge.cancel_waiting_event(broker, queue, event) is not False
+    return number
 
 
 def _drop(broker: Broker, queue: str, marks: Collection[bytes]) -> int:

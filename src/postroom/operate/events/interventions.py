@@ -2,12 +2,16 @@
 
 from postroom.base.wire.headers import was_rescheduled
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Cancelling
+from postroom.brokers.questions import Cancelling, Unconfirmed
 
 
 def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
-    """Asks the consumers to stop an event and make it a dead letter. Returns whether one of them does."""
-    return bool(broker.cancel_in_hand(queue, event_id, Cancelling.BURY))
+    """Asks the consumers to stop an event and make it a dead letter. Returns whether one of them does. Raises
+    Unconfirmed if the one that holds it does not answer."""
+    answer = broker.cancel_in_hand(queue, event_id, Cancelling.BURY)
+    if answer is None and broker.shows_in_hand(queue, event_id):
+        raise Unconfirmed(queue, event_id)
+    return bool(answer)
 
 
 def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:
