@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from postroom.base.wire.headers import STARTED
 from postroom.core.consumer.orphans import LOST_AFTER, STREAM
 from testbed.proxy import Proxy
 from tests.celery.shop import Shop
@@ -131,3 +132,22 @@ def test_on_a_server_an_orphan_finishes_or_is_terminated_or_crashes(project):
     assert list(shop.dead()) == ["crashes"]
     assert "status 7" in shop.dead()["crashes"]
     assert len(shop.records("started")) == 3
+
+
+@pytest.mark.parametrize("outages", [(0, 0), (0, 0, 0), (0, 20)])
+def test_a_task_that_was_about_to_start_runs_however_often_it_is_redelivered(simulated, outages):
+    tasks = Tasks(simulated)
+    tasks.consumer()
+    tasks.linked("first").delay()
+    tasks.finish()
+    simulated.broker.links["node-0"].latency = 0.3  # the start is recorded, but the consumer does not learn that
+    tasks.linked("a").delay()
+    simulated.until(lambda: STARTED in simulated.broker.find(QUEUE, "a").headers)
+    tasks.consumer()
+    for seconds in outages:
+        simulated.broker.cut("node-0")
+        time.sleep(0.5 + seconds)
+        simulated.broker.mend("node-0")
+        simulated.until(lambda: simulated.log().count("is back") == simulated.log().count("is gone"))
+    tasks.finish(2 * LOST_AFTER)
+    assert tasks.story("a") == SUCCESS

@@ -188,6 +188,7 @@ class Deliveries:
                 self.settlement.crashed(event, WITH_CONSUMER)
         if orphans:
             self._orphans.add(orphans, queue)
+            self._reporter.received(orphans)
             self.adapt(queue)
 
     def _turn(self, event: InFlightEvent) -> None:

@@ -30,7 +30,7 @@ from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 
 from .choice import in_short
-from .in_flight import Detached, InFlight, InFlightEvent, Mark, mark_of
+from .in_flight import MAX_REMEMBERED, Detached, InFlight, InFlightEvent, Mark, mark_of
 from .log import name
 from .queue_state import QueueState
 from .settlement import Settlement
@@ -48,8 +48,10 @@ _REPORTED_HEADERS: Final = (h.ATTEMPTS, h.CRASHES, h.FIRST_FAILED, h.DIED, h.HOS
 
 
 class Report(Struct, omit_defaults=True):
-    """An entry of the stream. It names events by ``_digest``, and has the headers that a verdict changes."""
+    """An entry of the stream. It names events by ``_digest``, and has the headers that a verdict changes.
+    ``orphaned`` names the deliveries that have arrived as orphans."""
 
+    orphaned: list[str] = []
     running: list[str] = []
     done: list[str] = []
     buried: dict[str, Headers] = {}
@@ -69,7 +71,14 @@ class OrphanReporter:
         self._tasks = BackgroundTasks()
         self._reported: dict[Mark, Detached] = {}
         self._reported_at = -math.inf
+        self._orphaned: list[str] = []  # not reported yet
         self._problem = ""
+
+    def received(self, orphans: list[InFlightEvent]) -> None:
+        """Reports that these deliveries are orphans, in case this consumer loses them before it has their verdict."""
+        if len(self._orphaned) < MAX_REMEMBERED:
+            self._orphaned += [_digest(mark_of(each.delivery), each.delivery.returns) for each in orphans]
+        self.start()
 
     def start(self) -> None:
         """Starts reporting, until none of the events is running any more."""
@@ -83,9 +92,12 @@ class OrphanReporter:
             await self._report(self._events())
 
     async def _keep_reporting(self) -> None:
-        while (events := self._events()) != self._reported or any(each.verdict is None for each in events.values()):
+        while self._has_news(events := self._events()) or any(each.verdict is None for each in events.values()):
             await self._report(events)
             await asyncio.sleep(REPORT_INTERVAL)
+
+    def _has_news(self, events: dict[Mark, Detached]) -> bool:
+        return bool(self._orphaned) or events != self._reported
 
     def _events(self) -> dict[Mark, Detached]:
         queues = {queue.name for queue in self._queues.values() if queue.declaration.policy.records_starts}
@@ -95,8 +107,8 @@ class OrphanReporter:
         """Reports the running events and the new verdicts, if anything has changed or a heartbeat is due."""
         if not self._is_connected():  # only the reconnection tells whether the outcomes are void
             return
-        report, now = Report(), time.monotonic()
-        if events == self._reported and now < self._reported_at + HEARTBEAT_INTERVAL:
+        report, now = Report(orphaned=list(self._orphaned)), time.monotonic()
+        if not self._has_news(events) and now < self._reported_at + HEARTBEAT_INTERVAL:
             return
         for mark, event in events.items():
             if event.verdict is None:
@@ -111,6 +123,7 @@ class OrphanReporter:
                 report.rescheduled[_digest(mark, event.returns + 1)] = _without_texts(event.verdict.headers)
         if report == Report() or await self._publish(report):
             self._reported, self._reported_at = events, now
+            del self._orphaned[: len(report.orphaned)]
 
     async def _publish(self, report: Report) -> bool:
         message = Message(new_id(), msgspec.json.encode(report), {}, time.time())
@@ -137,6 +150,7 @@ class Orphans:
         self._watching: asyncio.Task[None] | None = None
         self._running: set[str] = set()  # reported since the last check
         self._verdicts: OrderedDict[str, Verdict] = OrderedDict()
+        self._orphaned: OrderedDict[str, None] = OrderedDict()
 
     def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
         log.warning(
@@ -162,10 +176,18 @@ class Orphans:
             self._running.clear()
         reading.cancel()
         self._verdicts.clear()
+        self._orphaned.clear()
+
+    def _verdict(self, mark: Mark, returns: int) -> Verdict | None:
+        """Returns the reported verdict for a delivery. That for an earlier delivery holds too if that one was an
+        orphan, because then no consumer can have started the event since."""
+        earlier = [key for number in range(returns) if (key := _digest(mark, number)) in self._orphaned]
+        keys = (_digest(mark), _digest(mark, returns), *reversed(earlier))
+        return next((self._verdicts[key] for key in keys if key in self._verdicts), None)
 
     def _check(self, event: InFlightEvent, queue: QueueState) -> None:
         mark, now = mark_of(event.delivery), time.monotonic()
-        verdict = self._verdicts.get(_digest(mark)) or self._verdicts.get(_digest(mark, event.delivery.returns))
+        verdict = self._verdict(mark, event.delivery.returns)
         if verdict is not None:
             del queue.orphans[event]
             self._settlement.ended_elsewhere(event, _with_headers_of(event, verdict))
@@ -191,11 +213,13 @@ class Orphans:
     def _learn(self, reports: Iterable[Report]) -> None:
         for report in reports:
             self._running.update(report.running)
+            self._orphaned.update(dict.fromkeys(report.orphaned))
             self._verdicts.update(dict.fromkeys(report.done, Ack()))
             self._verdicts.update({key: Bury(headers) for key, headers in report.buried.items()})
             self._verdicts.update({key: Reschedule(headers, 0.0) for key, headers in report.rescheduled.items()})
-        while len(self._verdicts) > MAX_KNOWN:
-            self._verdicts.popitem(last=False)
+        for known in (self._verdicts, self._orphaned):
+            while len(known) > MAX_KNOWN:
+                known.popitem(last=False)
 
 
 def _digest(mark: Mark, returns: int | None = None) -> str:
