@@ -253,3 +253,15 @@ def test_a_task_survives_when_its_neighbour_on_another_thread_is_stopped(simulat
     tasks.finish()
     assert tasks.story("healthy") == ["begin", "SUCCESS", "callback"]
     assert tasks.story("slow") == ["begin", *ending]
+
+
+def test_a_task_that_holds_the_gil_is_killed_although_its_neighbour_has_not_ended(simulated) -> None:
+    tasks = Tasks(simulated)
+    tasks.linked("neighbour", do="wait", seconds=5).delay()
+    tasks.linked("stuck", do="wait", seconds=1, then="in C").set(time_limit=3).delay()
+    tasks.consumer("--threads", "4")
+    time.sleep(25)
+    assert tasks.story("neighbour") == ["begin"]
+    time.sleep(25)
+    assert tasks.story("stuck") == ["begin", "TimeLimitExceeded", "errback"]
+    assert tasks.story("neighbour") == ["begin", "WorkerLostError", "errback"]

@@ -51,6 +51,7 @@ from .in_flight import InFlightEvent, InFlightState
 
 Callback = Callable[["ExecutorProcess", Any], None]
 
+PROBE_AFTER: Final = 50  # checks (5 s), because the stacks of many threads take time to format
 ANSWER_TIMEOUT: Final = 1.0
 """Seconds after which an executor that has not sent its stacks is assumed to hold the GIL in C."""
 
@@ -122,6 +123,7 @@ class ExecutorProcess:
         self._latest_place = 0
         self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
+        self._silent_checks = 0
         self._dump_by_signal: asyncio.TimerHandle | None = None
         self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
         self.pid = 0  # unknown until a forked executor has sent it
@@ -295,6 +297,14 @@ class ExecutorProcess:
             self.send(GetStacks(dump=True))
             self._dump_by_signal = self._loop.call_later(ANSWER_TIMEOUT, self._signal_for_stacks)
 
+    def probe(self) -> int:
+        """Counts a check, and returns the number of checks since the executor last reported its stacks. After
+        ``PROBE_AFTER`` of them it asks for the stacks, as a sign of life."""
+        self._silent_checks += 1
+        if self._silent_checks == PROBE_AFTER:
+            self.send(GetStacks(dump=False))
+        return self._silent_checks
+
     def _signal_for_stacks(self) -> None:
         self._dump_by_signal = None
         if self.status is None:
@@ -306,6 +316,7 @@ class ExecutorProcess:
         if self._dump_by_signal is not None:
             self._dump_by_signal.cancel()
             self._dump_by_signal = None
+        self._silent_checks = 0
         self._stacks = {self.events[place]: stack for place, stack in stacks.items() if place in self.events}
 
     def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:

@@ -39,6 +39,7 @@ def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, l
 
 MIN_MARGIN: Final = 0.4  # seconds in which a worker can react to its soft limit, however close the hard one is
 MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
+MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then no task delays an executor's kill
 
 
 class TimeLimits:
@@ -133,20 +134,21 @@ class TimeLimits:
         """Marks the events in ``over`` as overdue, and kills the executor. With ``neighbours``, it also runs events
         within their limits, which first get ``kill_after`` seconds to finish, unless an overdue event has a hard
         limit of its own. Neighbours that cannot run again get as long as they need, and meanwhile ``enforce`` keeps
-        interrupting the overdue events."""
+        interrupting the overdue events. But they cannot finish in an executor that no longer answers, for example
+        because an overdue event holds the GIL."""
         new = [busy for busy in over if busy.event not in executor.overdue]
         executor.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
         was_stopping = executor.stopping
         executor.end()
         strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
-        if spared := _irreplaceable(executor):
+        if (spared := _irreplaceable(executor)) and executor.probe() < MAX_SILENT_CHECKS:
             for busy in new:
                 text = "%s is over its hard limit, but executor %d is not killed before these tasks have ended: %s"
                 _log.warning(text, name(busy.event.delivery), executor.pid, in_short(spared))
         elif strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
             others = [name(busy.event.delivery) for busy in executor.busy() if busy.event not in executor.overdue]
             if others and not executor.killed:
-                text = "executor %d is killed because of %s; interrupted with it, and to run again: %s"
+                text = "executor %d is killed because of %s; interrupted with it: %s"
                 _log.warning(text, executor.pid, name(over[0].event.delivery), in_short(others))
             executor.kill()
         elif not was_stopping:
