@@ -398,13 +398,42 @@ class TestCeleryTasks:
         story.plan.options = {node: ["--grace", "0.5"]}
         assert story.fault(Harm.STOP, 1.5, 2.1, [ONE]).broken() == broken
 
-    def test_a_hard_time_limit_buries_its_own_task_and_repeats_a_neighbour_with_acks_late(self):
+    def test_a_hard_time_limit_buries_its_own_task_and_interrupts_no_other(self):
         story = (
             self.story(acks_late=True).publish("a", queue=TASKS, hangs=True, hard_timeout=1).publish("b", queue=TASKS)
         )
         story.plan.pools = {ONE: Pool(1, 2)}
         story.run("a", 1, 2, "killed").dead("a", crashes=1).run("b", 1.5, 2, "killed")
-        assert story.run("b", 3).broken() == []
+        assert story.run("b", 3).broken() == ["duplicate"]
+
+    @pytest.mark.parametrize(
+        ("at", "until", "pid", "broken"),
+        [(1.5, 30, EXECUTOR, False), (1.5, 10, EXECUTOR, True), (20, 30, EXECUTOR, True), (1.5, 30, 7, True)],
+    )
+    def test_the_kill_waits_only_for_the_tasks_that_were_running_in_that_executor(self, at, until, pid, broken):
+        story = self.story().publish("a", queue=TASKS, hangs=True, hard_timeout=1).publish("b", queue=TASKS)
+        story.run("a", 1, 30, "killed").dead("a", crashes=1).run("b", at, until, pid=pid)
+        assert ("time_limit" in story.broken()) == broken
+
+    @pytest.mark.parametrize(
+        ("until", "stopped", "excused"), [(10, None, False), (10, TWO, False), (10, ONE, True), (70, None, True)]
+    )
+    def test_a_consumer_that_comes_back_neither_loses_nor_repeats_a_task(self, until, stopped, excused):
+        def disconnected(**options):
+            story = self.story(**options).publish("a", queue=TASKS).fault(Harm.DISCONNECT, 1.2, until, [ONE])
+            return story.fault(Harm.STOP, 5, 6, [stopped]) if stopped else story
+
+        assert disconnected().dead("a", crashes=1).broken() == ([] if excused else ["buried"])
+        assert disconnected().run("a", 1).dead("a", crashes=1).broken() == ([] if excused else ["buried"])
+        assert disconnected(**LATE).run("a", 1).run("a", 75).broken() == ([] if excused else ["duplicate"])
+
+    @pytest.mark.parametrize(
+        ("harm", "at", "broken"),
+        [(Harm.KILL, 70, []), (Harm.KILL, 130, ["liveness"]), (Harm.DISCONNECT, 70, ["liveness"])],
+    )
+    def test_a_task_waits_for_the_report_of_a_consumer_that_has_died(self, harm, at, broken):
+        story = self.story(**LATE).publish("a", queue=TASKS).fault(harm, 1, nodes=[ONE])
+        assert story.run("a", at).broken() == broken
 
     def test_a_failover_or_a_relay_may_repeat_any_task(self):
         assert self.interrupted(Harm.REWIND, {}).run("a", 10).broken() == []
@@ -1173,9 +1202,11 @@ class TestCancelledFlows:
         assert ("flow_cancel" in story.broken()) == broken
 
     @pytest.mark.parametrize(("node", "since", "broken"), [(ONE, 2, False), (TWO, 2, True), (ONE, 4.5, True)])
-    def test_a_frozen_consumer_may_start_a_step_after_the_compensation(self, node, since, broken):
+    def test_on_rabbitmq_a_frozen_consumer_may_start_a_step_after_the_compensation(self, node, since, broken):
         story = FlowStory(ONCE, ONCE).fault(Harm.STALL, since, 5, [node]).cancel("f", 2, None)
         story.step(COMPENSATION, 4.4, node=TWO, effect=True).step(0, 5, effect=True)
+        assert "step_order" in story.broken()
+        story.plan.broker = "rabbitmq"
         assert ("step_order" in story.broken()) == broken
 
     def test_a_refused_cancellation_changes_nothing(self):

@@ -140,6 +140,8 @@ def liveness(round: Round) -> Findings:
         runs = [(run.at, run.until) for _, run in _runs_of(events)]
         for since, until in _gaps([*faults, *runs, (round.state.at, round.state.at)], IDLE):
             waiting = [event for event in events if _waits(round, event, until - IDLE, until)]
+            if workload.is_task and until - since < IDLE + reasons.LOST_AFTER:
+                waiting = [event for event in waiting if not reasons.for_an_orphan(round, event, since)]
             if waiting:
                 seconds = until - max(since, waiting[0].publish.at)
                 yield f"it was due, but {workload.queue} ran nothing for {seconds:.0f} s", waiting[:1]
@@ -355,7 +357,8 @@ def time_limit(round: Round) -> Findings:
         soft, hard, usual = event.publish.timeout, event.publish.hard_timeout, event.workload.timeout
         first, last, lasted = soft or hard or usual, hard or soft or usual, run.until - run.at
         errors = ("TimeLimitReached", "SoftTimeLimit") + ("CancelledError",) * event.publish.hangs
-        if event.publish.hangs and run.until > reasons.interrupted_by(round, run, last):
+        stopped_by = reasons.killed_by if hard else reasons.interrupted_by
+        if event.publish.hangs and run.until > stopped_by(round, run, last):
             yield f"it ran for {lasted:.1f} s, and its limit is {last:g} s", [event]
         elif run.error.startswith(errors) and lasted < first - round.plan.margin:
             yield f"it was interrupted after {lasted:.1f} s, and its limit is {first:g} s", [event]

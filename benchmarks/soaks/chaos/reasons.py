@@ -16,6 +16,12 @@ ON_BURIED_WAIT = 10.0
 """Seconds for which a burial waits at most for the application's hook."""
 ANSWER_TIMEOUT = 2.0
 """Seconds for which a cancellation waits for the answer of the consumer that holds its event."""
+LOST_AFTER = 60.0
+"""Seconds for which a redelivered Celery task that had started waits for a report from its consumer."""
+REPORT_DELAY = 2.0
+"""Seconds within which a connected consumer reports on such a task, and the one that holds it reads the report."""
+HEARTBEAT_INTERVAL = 10.0
+"""Seconds between two reports on a task that keeps running."""
 LOSES_CLAIMS = (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE, Harm.REWIND)
 """The harms after which a consumer may go on with an event that the broker has given to another."""
 
@@ -32,6 +38,7 @@ def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
         fault
         for fault in round.faults
         if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and fault not in repeating
+        if not _is_reported(round, fault, event)
         if any(
             death < fault.until and fault.at < _settled(round, node, death + ON_BURIED_WAIT)
             for death in deaths
@@ -62,6 +69,11 @@ def for_a_second_copy(round: Round, event: Event, moment: float) -> list[Fault]:
 def for_a_crash(round: Round, event: Event) -> list[Fault]:
     """The faults that may each have counted as a crash of the event."""
     return [fault for fault in round.faults if _may_count_as_crash(round, fault, event)]
+
+
+def for_an_orphan(round: Round, event: Event, moment: float) -> list[Fault]:
+    """The faults before ``moment`` after which a Celery task may wait for ``LOST_AFTER``, because no report comes."""
+    return [each for each in for_a_crash(round, event) if each.harm is not Harm.KILL_EXECUTOR and each.at <= moment]
 
 
 def for_a_lost_burial(round: Round, event: Event) -> list[Fault]:
@@ -119,6 +131,20 @@ def for_more_pools(round: Round, earlier: Run, later: Run) -> int:
 def interrupted_by(round: Round, run: Run, limit: float) -> float:
     """When the run's consumer has certainly enforced this time limit."""
     return _settled(round, run.node, run.at + limit, (Harm.STALL, Harm.EXPIRE))
+
+
+def killed_by(round: Round, run: Run, limit: float) -> float:
+    """When the run's consumer has certainly enforced this hard time limit. It waits for the Celery tasks that have
+    started on other threads of the executor, as long as they are within their own hard limits."""
+    noticed = interrupted_by(round, run, limit)
+    ends = [
+        min(other.until, other.at + (event.publish.hard_timeout or float("inf")))
+        for event in round.events
+        if event.workload.is_task
+        for other in event.runs
+        if other is not run and (other.node, other.pid) == (run.node, run.pid) and other.at < noticed
+    ]
+    return max([noticed, *(interrupted_by(round, run, end - run.at) for end in ends)])
 
 
 def for_a_late_repeat(round: Round, event: Event, run: Run) -> list[Fault]:
@@ -182,10 +208,11 @@ def for_a_late_step(round: Round, runs: list[Run], later: Run, run: Run) -> list
 
 def for_a_step_after_its_compensation(round: Round, flow: Flow, run: Run) -> list[Fault]:
     """The freezes during which the consumer of this run could not answer the flow's cancellation, which has then
-    taken the flow over. The consumer started the step before it could notice."""
+    taken the flow over, because RabbitMQ does not show that a consumer holds it. The consumer started the step before
+    it could notice."""
     return [
         fault
-        for fault in round.faults
+        for fault in (round.faults if round.plan.broker == "rabbitmq" else [])
         if fault.harm is Harm.STALL and run.node in fault.nodes and fault.until - fault.at >= ANSWER_TIMEOUT
         if flow.cancel is not None and flow.cancel.at < fault.until and fault.at < run.at < fault.until + 1
     ]
@@ -361,10 +388,35 @@ def _repeats_a_task(round: Round, fault: Fault, event: Event) -> bool:
         return True
     if fault.harm is Harm.STOP and "--grace" not in round.plan.flags(fault.nodes[0]):  # it waits for the task
         return False
-    if event.workload.acks_late:
+    if _spares_a_task(fault, event):
+        return False
+    if event.workload.acks_late and not _is_reported(round, fault, event):
         return event.workload.reject_on_worker_lost or not _kills_only_an_executor(fault)
     was_delayed = event.publish.delay or any(run.attempt > 1 for run in event.runs)
     return bool(was_delayed) and round.plan.broker == "rabbitmq" and fault.harm is Harm.DISCONNECT
+
+
+def _is_reported(round: Round, fault: Fault, event: Event) -> bool:
+    """Whether the fault has only broken connections, and each consumer that may have had this Celery task has lived
+    on and come back in time to report on it. Such a fault neither loses nor repeats the task."""
+    if not event.workload.is_task or fault.harm not in (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE):
+        return False
+    runs = [run for run in event.runs if _voids(round, fault, event, run)]
+    for node in set(fault.nodes).intersection(round.plan.consumers):
+        back = _settled(round, node, fault.until + REPORT_DELAY, (Harm.STALL, *LOSES_CLAIMS))
+        its = [run for run in runs if run.node == node and run.at < back]
+        if back - fault.at >= LOST_AFTER - HEARTBEAT_INTERVAL or any(run.outcome == "killed" for run in its):
+            return False
+        reported = max([back, *(_outcome_stored(round, node, run) + REPORT_DELAY for run in its)])
+        ends = [each for each in round.faults if each.harm in (Harm.KILL, Harm.STOP) and node in each.nodes]
+        if any(fault.at < end.until and end.at < reported for end in ends):
+            return False
+    return True
+
+
+def _spares_a_task(fault: Fault, event: Event) -> bool:
+    """Whether the fault is the kill at another event's hard time limit, which waits for this Celery task."""
+    return event.workload.is_task and fault.name == HARD_TIMEOUT and fault.how != event.id
 
 
 def _kills_only_an_executor(fault: Fault) -> bool:
@@ -403,6 +455,8 @@ def _repeats_its_publish(round: Round, fault: Fault, event: Event) -> bool:
 def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
     if is_caused_by_another(fault, event) and not event.workload.is_task:
         return False  # only an event that was running alone is blamed
+    if _is_reported(round, fault, event) or _spares_a_task(fault, event):
+        return False
     done = not isinstance(event, Flow) and any(run.outcome == "done" and run.until < fault.at for run in event.runs)
     if fault.harm is Harm.KILL_EXECUTOR and event.publish.at < fault.until and not done:
         return True  # the executor may have started the event, and have died before the worker recorded that

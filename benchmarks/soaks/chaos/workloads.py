@@ -50,6 +50,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     # The options of a Celery task. Its ``max_retries`` is one less than ``max_attempts``.
     acks_late: bool = False
     reject_on_worker_lost: bool = False
+    rate_limit: int | None = None  # starts a second in each consumer
 
     # Publishers draw from these: the keys, how many events they publish together, and the seconds that one takes.
     keys: int = 1

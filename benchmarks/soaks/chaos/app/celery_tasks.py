@@ -34,6 +34,7 @@ for workload in PLAN.tasks:
         bind=True,
         acks_late=workload.acks_late,
         reject_on_worker_lost=workload.reject_on_worker_lost,
+        rate_limit=workload.rate_limit,
         autoretry_for=(PlannedError, SoftTimeLimitExceeded),
         max_retries=workload.max_attempts - 1,
         default_retry_delay=0.3,
