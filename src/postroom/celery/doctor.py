@@ -73,7 +73,7 @@ def _grouped(uses: list[Use]) -> Iterator[Finding]:
         by_group[use.group].append(use)
     for group, members in by_group.items():
         what = f"{_listed(members)} {'is' if len(members) == 1 else 'are'} {group.support}, because {group.reason}"
-        remedy = group.instead or "remove what only Celery's own broker, worker and beat needed, once they are gone"
+        remedy = group.instead or "remove it once Celery's own workers are gone"
         yield Finding("problem" if group.is_problem else "warning", ABOUT, what, remedy)
 
 

@@ -1,4 +1,4 @@
-"""Enforces a queue's concurrency limit and rate limit.
+"""Enforces a queue's concurrency limit and rate limit. Celery's ``rate_limit`` is in ``task_rates``.
 
 The broker delivers all events of a key to one consumer, so the counts are local. Running events are read from the
 executors instead of being counted here, so a crash cannot leave a wrong count behind.

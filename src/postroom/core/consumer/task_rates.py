@@ -1,8 +1,8 @@
-"""Limits how often the events with a certain name start in this consumer, without holding up other events.
+"""Enforces Celery's ``rate_limit``: how often events of one name start in this consumer, while others go ahead.
 
 An event that comes too early is postponed in the broker. There it may be purged, and meanwhile the rate may be raised
 or consumers may be added. So it is promised no start time: it returns well before a distant turn, and its turn is
-computed again from the number of older events that still wait. All times are monotonic.
+computed again from the number of older events that still wait, which is a *review*. All times are monotonic.
 """
 
 import heapq
