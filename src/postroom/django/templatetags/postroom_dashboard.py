@@ -1,4 +1,4 @@
-"""The filters with which the dashboard's templates write numbers and times."""
+"""The filters with which the dashboard's templates write numbers, times, states and calls."""
 
 import time
 
@@ -6,11 +6,26 @@ from django import template
 from django.utils.html import format_html
 
 from postroom.base import formatting
+from postroom.django.dashboard.calls import Call, shown_queue
+from postroom.django.dashboard.words import word
 
 register = template.Library()
 register.filter("count", formatting.count)
 register.filter("span", formatting.span)
-register.filter("moment", formatting.moment)
+register.filter("word", word)
+register.filter("shown_queue", shown_queue)
+
+
+@register.filter
+def call(its: Call) -> str:
+    """Writes a job's name in bold, and its arguments if they may be shown."""
+    return format_html("<b>{}</b>{}", its.name, "" if its.arguments is None else f"({its.arguments})")
+
+
+@register.filter
+def moment(seconds: float | None) -> str:
+    """Writes a Unix time as the server's local time, with its zone."""
+    return formatting.moment(seconds, zone=True)
 
 
 @register.filter
@@ -21,4 +36,4 @@ def relative(seconds: float | None) -> str:
     ahead = seconds - time.time()
     distance = abs(ahead) if abs(ahead) < 60 else abs(ahead) // 60 * 60
     words = "now" if distance < 1 else ("in {}" if ahead > 0 else "{} ago").format(formatting.span(distance))
-    return format_html('<time title="{}">{}</time>', formatting.moment(seconds, zone=True), words)
+    return format_html('<time title="{}">{}</time>', moment(seconds), words)

@@ -1,0 +1,33 @@
+"""The one word that the dashboard uses for each state. Stored values, URLs and metrics have names of their own."""
+
+from typing import TYPE_CHECKING, Final
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.states import EventState
+
+if TYPE_CHECKING:
+    from postroom.operate.events import SearchHit
+
+_WORDS: Final = {
+    "consumed": "succeeded",
+    "done": "succeeded",
+    "finished": "succeeded",
+    "buried": "dead",
+    "in hand": "prefetched",
+    "delayed": "scheduled",
+}
+
+
+def word(state: str) -> str:
+    """Returns the word for the state of an event, a flow or a step, or for the outcome of an attempt."""
+    return _WORDS.get(state, state)
+
+
+def state_of(hit: "SearchHit") -> str:
+    """Returns the word for the state of an event that was found. For a delayed event, it says why the event waits."""
+    if hit.state == EventState.DELAYED:
+        if hit.attempt > 1:
+            return "retrying"
+        if hit.timer_of or h.is_continuation(hit.headers):
+            return "sleeping"
+    return word(hit.detail or hit.state)
