@@ -40,6 +40,10 @@ class Republished(Drop):
     raised from an error, and otherwise like a ``Retry``."""
 
 
+class TooLate(Drop):
+    """Discards an event whose worker has found that it has expired. It counts like any other expired event."""
+
+
 class NeedsNewerCode(Signal):
     """Postpones an event that this version of the code cannot handle, as during a deploy. No attempt is counted, and
     the event waits up to a day for a worker with newer code. ``reason`` says what is unknown."""

@@ -17,7 +17,7 @@ from kombu.serialization import prepare_accept_content
 
 from postroom.base import exception_text
 from postroom.base.policy import blame
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, Signal
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, Signal, TooLate
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.extend import Attempt, current_attempt
@@ -60,7 +60,7 @@ class TaskRunner:
             return
         if request["expires"] and self._moment(request["expires"]) <= attempt.clock():
             endings.revoke(task, request, "expired")
-            raise Drop("it has expired")
+            raise TooLate("it has expired")
         if signals.task_received.receivers:
             signals.task_received.send(sender=None, request=Context(request, name=task.name, task_name=task.name))
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from postroom.base.formatting import count, counted, first_line, moment, named, payload, payload_fields
+from postroom.base.policy.error_groups import in_step
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.letter import Letter
@@ -148,7 +149,7 @@ def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
 
 
 def _reason(its: Letter) -> str:
-    return named(its.name, first_line(its.reason))
+    return named(its.name, first_line(in_step(its.step, its.reason)))
 
 
 def _show(broker: Broker, args: Any) -> int:
@@ -174,6 +175,7 @@ def _page(message: Message) -> str:
     lines = [
         f"id            {safe(dead_letter.id)}",
         *([f"name          {safe(dead_letter.name)}"] if dead_letter.name else []),
+        *([f"step          {safe(dead_letter.step)}"] if dead_letter.step else []),
         f"died          {moment(dead_letter.died)}" + (f" on {safe(dead_letter.host)}" if dead_letter.host else ""),
         f"reason        {first_line(dead_letter.reason)}",
         f"attempts      {dead_letter.attempts}"

@@ -47,7 +47,7 @@ def _fields(its: EventStory) -> dict[str, Any]:
         "traceback": h.text(its.now.headers, h.TRACEBACK),
         "result": payload_fields(Message(its.id, its.result or b"null", {}, 0.0))["payload"],
         "attempts": [
-            {name: value for name, value in structs.asdict(each).items() if name != "payload"}
+            {name: value for name, value in structs.asdict(each).items() if name not in ("payload", "timeline")}
             for each in its.attempts
         ],
         "parent": dict(zip(("queue", "id"), its.parent, strict=True)) if its.parent[0] else None,
@@ -85,7 +85,8 @@ def _page(its: EventStory) -> str:
 
 def _attempt(its: RecordedAttempt) -> list[str]:
     release = f", release {its.release}" if its.release else ""
-    head = f"attempt {its.attempt}: {its.outcome}, {moment(its.started)}, {span(its.seconds)} on {its.host}{release}"
+    outcome = f"{its.outcome} at step {its.step}" if its.step else its.outcome
+    head = f"attempt {its.attempt}: {outcome}, {moment(its.started)}, {span(its.seconds)} on {its.host}{release}"
     log = [f"{moment(line.at)} {line.level} {line.text}" for line in its.log]
     return ["", safe(head), *_section("", safe_lines("\n".join([*log, its.traceback or its.error])))[2:]]
 

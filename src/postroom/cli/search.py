@@ -19,7 +19,7 @@ from postroom.base.formatting import (
     payload_fields,
     with_name,
 )
-from postroom.base.policy.error_groups import raised
+from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -90,13 +90,13 @@ def hit_table(hits: list[SearchHit]) -> str:
 
 def hit_fields(hit: SearchHit) -> dict[str, Any]:
     """Returns a hit for JSON output."""
-    names = "queue", "id", "name", "state", "detail", "at", "attempt", "error", "seconds", "host", "fields"
+    names = "queue", "id", "name", "state", "detail", "at", "attempt", "error", "seconds", "host", "fields", "step"
     body = {"payload": None} if hit.body is None else payload_fields(Message(hit.id, hit.body, {}, time.time()))
     return {name: getattr(hit, name) for name in names} | body
 
 
 def _row(hit: SearchHit) -> list[str]:
-    error = clipped(first_line(raised(hit.error)), MAX_ERROR_LENGTH) or UNKNOWN
+    error = clipped(first_line(hit.error and in_step(hit.step, raised(hit.error))), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = fields or UNKNOWN if hit.body is None else clipped(payload(hit.body), 300)
     return [hit.label, safe(hit.queue), with_name(hit.id, hit.name), moment(hit.at), error, content]

@@ -11,6 +11,7 @@ MAX_LENGTH: Final = 1000
 
 # The patterns are compiled at their first use, because every process imports this module.
 _BURIAL: Final = r"it failed: |all \d+ attempts failed, the last with "
+_STEP_FAILED: Final = r"^StepFailed: step \S+ failed: "
 _CLASS: Final = r"""(?ix)
     # An exception's class, perhaps with the status that a client for HTTP, SMTP or a database puts first.
       [\w.]*(?:http|status|response|api|smtp)\w*:\ \(?\d{3}\b
@@ -20,16 +21,23 @@ _CLASS: Final = r"""(?ix)
 
 
 @lru_cache(1000)
-def signature(error: str) -> str:
+def signature(error: str, step: str = "") -> str:
     """Returns an error, or the reason of a dead letter, with "…" in the place of everything that varies from event to
     event: ids, numbers, names, paths and quoted texts. Status codes and error codes stay. Errors with the same
-    signature belong to one group."""
-    error = raised(error)[:MAX_LENGTH]
+    signature belong to one group. It begins with the ``step`` of a flow that has failed, if there is one."""
+    error = raised(error, step)[:MAX_LENGTH]
     end = found.end() if (found := re.match(_CLASS, error)) else 0
-    return error[:end] + without_identifiers(error[end:], "…")
+    return in_step(step, error[:end] + without_identifiers(error[end:], "…"))
 
 
-def raised(reason: str) -> str:
-    """Returns the exception that a dead letter's reason quotes, or else the whole reason."""
+def in_step(step: str, error: str) -> str:
+    """Returns the name of a failed step followed by its own exception. Without a step, returns ``error``."""
+    return ": ".join(filter(None, (f"step {step}", raised(error, step)))) if step else error
+
+
+def raised(reason: str, step: str = "") -> str:
+    """Returns the exception that a dead letter's reason quotes, or else the whole reason. If the failed ``step``
+    is known, the StepFailed around its exception is left out."""
     burial = re.match(_BURIAL, reason)
-    return reason[burial.end() :] if burial else reason
+    error = reason[burial.end() :] if burial else reason
+    return re.sub(_STEP_FAILED, "", error) if step else error

@@ -8,6 +8,7 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply, of_error
+from postroom.base.wire.steps import StepReport
 
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
@@ -101,7 +102,8 @@ class FailedAttempt(Struct):
     """An attempt that did not consume its event. ``after`` is the delay that ``Retry`` asked for, in seconds.
 
     ``max_attempts`` and ``backoff``: those of the signal, or of the worker's rule for this exception, if it has one.
-    ``checkpointed``: the attempt has stored progress, so earlier failures no longer count.
+    ``checkpointed``: the attempt has stored progress, so earlier failures no longer count. ``steps`` is set for the
+    event of a flow or of its step.
     """
 
     kind: FailureKind
@@ -112,6 +114,11 @@ class FailedAttempt(Struct):
     max_attempts: int | None = None
     backoff: float | None = None
     checkpointed: bool = False
+    steps: StepReport | None = None
+
+    @property
+    def step(self) -> str:
+        return "" if self.steps is None else self.steps.step
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
@@ -128,6 +135,9 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
             return Ack()
     if kind is FailureKind.RETRY and failed.max_attempts is None:
         return _again(message, _cleared(h.rescheduled(headers)), after, limits, moment)
+    headers = {name: value for name, value in headers.items() if name != h.FAILED_STEP}
+    if failed.step:
+        headers[h.FAILED_STEP] = failed.step
     if kind is FailureKind.UNDECODABLE:
         return buried(headers, f"its payload does not fit the queue: {error}", "", moment)
     if kind is FailureKind.NEWER:
@@ -165,6 +175,7 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
     why = f"waits for newer code: {error}"
     fresh = _cleared(h.rescheduled(message.headers, last_error=why))
     fresh.pop(h.TRACEBACK, None)
+    fresh.pop(h.FAILED_STEP, None)
     if waited >= NEWER_CODE_TIMEOUT:
         return buried(fresh, f"no worker with newer code came within a day: {error}", "", moment)
     fresh[h.NEWER_SINCE] = since
@@ -206,6 +217,8 @@ def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> V
     fresh = h.rescheduled(headers, attempts=attempts, crashes=crashes, first_failed=first, last_error=error)
     fresh = _cleared(fresh)  # from now on its crashes mark it
     fresh.pop(h.TRACEBACK, None)
+    fresh.pop(h.FAILED_STEP, None)
+    fresh[h.LAST_CRASH] = attempts
     if crashes >= limits.max_crashes:
         return buried(fresh, f"it killed {crashes} executors; the last {how}", "", moment)
     if attempts >= limits.max_attempts:

@@ -29,6 +29,8 @@ STARTED: Final = "postroom-started"  # True: this copy was about to start. A cop
 HELD: Final = "postroom-held"  # seconds since the epoch: when its retries in place began
 NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
 LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
+LAST_CRASH: Final = "postroom-last-crash"  # the number of the latest attempt that killed the executor
+FAILED_STEP: Final = "postroom-failed-step"  # the name of the flow's step in which the latest failure happened
 CANCELS: Final = "postroom-cancels"  # True: its worker does not run, now or later, for an event with this id
 
 PARENT: Final = "postroom-parent"  # the queue, a space, and the id of the event whose worker has published this one
@@ -50,7 +52,18 @@ HOST: Final = "postroom-host"  # where it was buried
 
 _OF_A_BURIAL: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
 _OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE)
-_OF_FAILURES: Final = (ATTEMPTS, CRASHES, FIRST_FAILED, SUSPECT, HELD, NEWER_SINCE, LAST_ERROR, TRACEBACK)
+_OF_FAILURES: Final = (
+    ATTEMPTS,
+    CRASHES,
+    FIRST_FAILED,
+    SUSPECT,
+    HELD,
+    NEWER_SINCE,
+    LAST_ERROR,
+    LAST_CRASH,
+    FAILED_STEP,
+    TRACEBACK,
+)
 OURS: Final = frozenset(
     value for value in list(globals().values()) if isinstance(value, str) and value.startswith(PREFIX)
 )
@@ -93,6 +106,17 @@ def text(headers: Mapping[str, Header], name: str) -> str:
 def name_of(headers: Mapping[str, Header]) -> str:
     """Returns the event's name, or an empty string."""
     return text(headers, NAME)[:MAX_NAME_LENGTH]
+
+
+def step_of(headers: Mapping[str, Header]) -> str:
+    """Returns the name of the step in which the event has last failed, or an empty string."""
+    return text(headers, FAILED_STEP)[:MAX_NAME_LENGTH]
+
+
+def has_just_crashed(headers: Mapping[str, Header]) -> bool:
+    """Returns whether the event's latest failed attempt has killed its executor. Release 92c4fb24 and earlier do not
+    set ``LAST_CRASH``, so their crash is recognised only if all attempts have crashed."""
+    return 0 < number(headers, ATTEMPTS) <= max(number(headers, LAST_CRASH), number(headers, CRASHES))
 
 
 def parent_of(headers: Mapping[str, Header]) -> tuple[str, str]:

@@ -7,9 +7,10 @@ from .message import Headers, Message
 
 
 class _Named(Struct, frozen=True, kw_only=True):
-    """Keeps ``name`` optional, and out of the positional arguments of the subclasses."""
+    """Keeps ``name`` and ``step`` optional, and out of the positional arguments of the subclasses."""
 
     name: str = ""
+    step: str = ""
 
 
 class Letter(_Named, frozen=True):
@@ -38,4 +39,5 @@ def letter(message: Message, headers: Headers) -> Letter:
         message.published,
         h.moment(headers, h.FIRST_FAILED),
         name=h.name_of(headers),
+        step=h.step_of(headers),
     )

@@ -9,12 +9,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from msgspec import structs
+
 from postroom.base.policy.failures import places
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import Ack, Bury, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
+from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import Declared, Logged, QueueDeclaration
@@ -78,6 +81,23 @@ class Log:
                 sys.stdout.write("".join(f"{safe(name(event))} ok{took}\n" for event in events))
                 sys.stdout.flush()
 
+    def steps(self, event: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
+        """Takes the report of an attempt whose outcome is logged next. Each caught failure is logged, counted and
+        recorded as a failed attempt. If the event ``is_done``, the last of them stands for its outcome."""
+        self.metrics.counts[event.queue].flows_ended += bool(report.ending)
+        for failure in report.caught:
+            is_outcome = is_done and failure is report.caught[-1]
+            self._annotate(event, structs.replace(report if is_outcome else StepReport(), step=failure.step))
+            self._not_consumed(event, seconds if is_outcome else None, "failed", failure.error, failure.traceback)
+            text, new = "step %s was given up: %s", self._new(event, failure.traceback)
+            self._write(logging.WARNING, event, text, failure.step, failure.error, traceback=new, step=failure.step)
+        if not (is_done and report.caught):
+            self._annotate(event, report)
+
+    def _annotate(self, event: Delivery, report: StepReport) -> None:
+        if self._history is not None:
+            self._history.annotate(event, report)
+
     def verdict(
         self, event: Delivery, verdict: Verdict, seconds: float | None = None, traceback: str = "", error: str = ""
     ) -> None:
@@ -99,10 +119,9 @@ class Log:
         self._write(logging.WARNING, event, text, attempt, delay, error, traceback=new, **fields)
 
     def request_failed(self, event: Delivery, error: str, traceback: str, seconds: float) -> None:
-        """Records a failed request in the history as dropped. Logs it only if its traceback is new, because the
+        """Counts and records a failed request as dropped. Logs it only if its traceback is new, because the
         caller gets the error, and may expect it."""
-        if self._history is not None:
-            self._history.record([event], seconds, "dropped", error, traceback)
+        self._not_consumed(event, seconds, "dropped", error, traceback)
         if new := self._new(event, traceback):
             self._write(
                 logging.WARNING, event, "failed, which is the answer to its request: %s", error, traceback=new
@@ -129,6 +148,7 @@ class Log:
 
     def expired(self, event: Delivery, reason: str) -> None:
         """Records that the event expired before it started."""
+        self.metrics.counts[event.queue].expired += 1
         self._not_consumed(event, 0.0, "dropped", reason)
         self._write(logging.INFO, event, "is not started: %s", reason)
 

@@ -20,10 +20,10 @@ class Outcomes(Struct, array_like=True):
     """Counts a queue's attempts by outcome. Every attempt is counted once."""
 
     consumed: int = 0
-    failed: int = 0  # raised or crashed, and will be retried
+    failed: int = 0  # raised or crashed, and will be retried; or the last attempt of a flow's step
     retried: int = 0  # the worker raised ``Retry``
     buried: int = 0
-    dropped: int = 0  # by ``Drop`` or ``unique_by``, expired, cancelled, or a request whose caller had given up
+    dropped: int = 0  # by ``Drop`` or ``unique_by``, expired, cancelled, or a request whose reply is an error
     seconds: float = 0.0  # the total run time of the consumed events
 
     def add_outcomes(self, other: "Outcomes") -> None:
@@ -50,6 +50,8 @@ class Counts(Outcomes, array_like=True):
     waits: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
     started: int = 0
     died: int = 0
+    expired: int = 0  # these are also counted as dropped
+    flows_ended: int = 0  # flows that have returned or were cancelled, however often they were resumed
 
     def add(self, other: "Counts") -> None:
         self.add_outcomes(other)
@@ -58,6 +60,8 @@ class Counts(Outcomes, array_like=True):
         self.waits = list(map(add, self.waits, other.waits))
         self.started += other.started
         self.died += other.died
+        self.expired += other.expired
+        self.flows_ended += other.flows_ended
 
 
 def outcomes_of(named: dict[str, Outcomes], name: str) -> Outcomes:

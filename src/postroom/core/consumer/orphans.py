@@ -44,7 +44,17 @@ REPORT_INTERVAL: Final = 1.0
 CHECK_INTERVAL: Final = 0.5
 PUBLISH_TIMEOUT: Final = 5.0
 MAX_KNOWN: Final = 200_000  # verdicts that a reader keeps
-_REPORTED_HEADERS: Final = (h.ATTEMPTS, h.CRASHES, h.FIRST_FAILED, h.DIED, h.HOST, h.BURYING, h.UNRECORDED)
+_REPORTED_HEADERS: Final = (
+    h.ATTEMPTS,
+    h.CRASHES,
+    h.LAST_CRASH,
+    h.FAILED_STEP,
+    h.FIRST_FAILED,
+    h.DIED,
+    h.HOST,
+    h.BURYING,
+    h.UNRECORDED,
+)
 
 
 class Report(Struct, omit_defaults=True):

@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import REWOUND
+from postroom.base.policy.error_groups import raised
 from postroom.base.policy.failures import Fate
 from postroom.base.policy.verdict import Ack, Bury, Ending, FailureKind, Limits, Moment, Reschedule, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
@@ -90,9 +91,16 @@ class Settlement:
         """Settles events of one queue according to the outcome that their executor reported."""
         if not (events := self._without_void(events)):
             return
+        if (steps := outcome.steps) is not None:
+            delivery = events[0].delivery
+            self._log.steps(delivery, steps, outcome.seconds, isinstance(outcome, Done))
+            for each in steps.caught:
+                self._note_failure(delivery, each.error.partition(":")[0], each.error, step=each.step)
         if isinstance(outcome, Failed):
             for event in events:
                 self._failed(event, outcome)
+        elif steps is not None and steps.caught:  # the event is done, but it is no success
+            self._carry_out(events[0], Ack(), None if outcome.reply is None else Reply({}, outcome.reply))
         elif outcome.reply is None:
             self.consumed(events, outcome.seconds / len(events))
         else:
@@ -213,8 +221,8 @@ class Settlement:
             if isinstance(verdict, Ack):
                 self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
             if not its_own:
-                kind = _NO_EXCEPTIONS.get(failed.kind) or failed.error.partition(":")[0]
-                self._note_failure(delivery, kind, failed.error, _fate(verdict))
+                kind = _NO_EXCEPTIONS.get(failed.kind) or raised(failed.error, failed.step).partition(":")[0]
+                self._note_failure(delivery, kind, failed.error, _fate(verdict), step=failed.step)
         if isinstance(verdict, Bury) and self._is_unrecorded(event, failed):
             verdict = policy.unrecorded(verdict, Ending.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.error, verdict))
@@ -526,7 +534,11 @@ class Settlement:
         self._log.consumed([event.delivery for event in events], seconds)
         self._queues[events[0].delivery.queue].failures.consumed(time.monotonic(), len(events))
 
-    def _note_failure(self, delivery: Delivery, error: str, message: str = "", fate: Fate = "") -> None:
+    def _note_failure(
+        self, delivery: Delivery, error: str, message: str = "", fate: Fate = "", step: str = ""
+    ) -> None:
+        if step:
+            error += f" in step {step}"
         if its_name := h.name_of(delivery.message.headers):
             error += f" in {its_name}"
         self._queues[delivery.queue].failures.failed(time.monotonic(), delivery.message.id, error, message, fate)

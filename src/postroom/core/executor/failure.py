@@ -6,7 +6,7 @@ from typing import Final
 from postroom.base import exception_text
 from postroom.base.policy.retry_rule import RetryRule, rule_for
 from postroom.base.policy.verdict import FailureKind
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, TooLate
 
 from .main_thread import needs_main_thread
 from .protocol import Failed
@@ -30,6 +30,7 @@ class Recalled(Exception):
 
 _KINDS: Final = {
     Expired: FailureKind.EXPIRED,
+    TooLate: FailureKind.EXPIRED,
     Retry: FailureKind.RETRY,
     Bury: FailureKind.BURY,
     EventCancelled: FailureKind.CANCELLED,

@@ -24,6 +24,7 @@ from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
+from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
@@ -38,7 +39,7 @@ STACKS = signal.SIGUSR1
 which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
 
-PROTOCOL = 14
+PROTOCOL = 15
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -200,13 +201,15 @@ class Work(Struct, tag=6, array_like=True):
 
 class Done(Struct, tag=7, array_like=True):
     """Up: these events are consumed, in ``seconds`` altogether. ``memory`` is the executor's peak in bytes, or 0 if
-    none of its queues has ``recycle_memory``. A request is reported alone, with its ``reply`` as JSON."""
+    none of its queues has ``recycle_memory``. A request is reported alone, with its ``reply`` as JSON, and so is an
+    event with ``steps``."""
 
     queue: str
     places: list[int]
     seconds: float
     memory: int
     reply: bytes | None = None
+    steps: StepReport | None = None
 
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):

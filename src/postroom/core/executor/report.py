@@ -11,7 +11,9 @@ from queue import SimpleQueue
 from typing import Final
 
 from postroom.base.policy import prefetch
+from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
+from postroom.core.runtime.attempt import running
 
 from . import kept_log
 from .failure import Recalled
@@ -85,21 +87,24 @@ class OutcomeReport:
             with self._lock:
                 self._flush()
                 self._send(failed)
-        elif reply is not None:
+            return
+        attempt = running.get()
+        steps = attempt.steps if attempt is not None and attempt.messages[0] is item else None
+        if reply is not None or (steps is not None and steps.caught):
             with self._lock:
                 self._flush()
-                self._send(self._outcome([place], seconds, reply))
+                self._send(self._outcome([place], seconds, reply, steps))
         else:
             self.scoreboard.states[place] = FINISHED
-            self.done([place], seconds, idle)
+            self.done([place], seconds, idle, steps)
 
-    def done(self, places: list[int], seconds: float, idle: bool) -> None:
+    def done(self, places: list[int], seconds: float, idle: bool, steps: StepReport | None = None) -> None:
         """Buffers successes that are already marked on the scoreboard, and sends the buffer if it is full or no other
         event waits (``idle``). The broker acknowledges several events at the cost of one."""
         with self._lock:
-            if seconds >= SLOW_EVENT:  # alone, so that the log can say how long it took
+            if seconds >= SLOW_EVENT or steps is not None:  # alone, so that the log can say how long it took
                 self._close_group()
-                self._unsent.append(self._outcome(places, seconds))
+                self._unsent.append(self._outcome(places, seconds, None, steps))
             else:
                 self._places += places
                 self._seconds += seconds
@@ -153,8 +158,10 @@ class OutcomeReport:
             self._unsent.append(self._outcome(self._places, self._seconds))
             self._places, self._seconds = [], 0.0
 
-    def _outcome(self, places: list[int], seconds: float, reply: bytes | None = None) -> Done:
-        return Done(self.runner.name, places, seconds, self._memory(), reply)
+    def _outcome(
+        self, places: list[int], seconds: float, reply: bytes | None = None, steps: StepReport | None = None
+    ) -> Done:
+        return Done(self.runner.name, places, seconds, self._memory(), reply, steps)
 
     def _memory(self) -> int:
         if self.measures_memory:

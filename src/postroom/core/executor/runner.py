@@ -128,6 +128,7 @@ class QueueRunner:
         own = attempt if attempt is not None and attempt.messages[0] is item else None
         its = self._assignment.for_event(item.headers)
         failed = failure(self.name, item.place, error, seconds, its.retry_rules, bool(own and own.checkpointed))
+        failed.steps = None if own is None else own.steps
         if own is not None and failed.kind is FailureKind.FAILED:
             failed.max_attempts = failed.max_attempts or own.max_attempts
         if its.queue.job and failed.kind is FailureKind.FAILED:

@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.steps import RecordedStep
 
 CUT_OFF: Final = "it was cut off by a shutdown"
 """Begins the error of an attempt that had not finished when its consumer's grace period ended."""
@@ -43,6 +44,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     ``parent_queue`` and ``parent_id`` name the event whose worker published this one. The id is empty if that was a
     batch. ``fields`` has the values of the queue's ``search_by``. Only a queue with ``keep_details`` has ``payload``,
     ``log`` and ``traceback``.
+
+    ``step``, ``ending`` and ``timeline`` are those of a flow's ``StepReport``. The last attempt of a step is
+    ``failed`` too if the flow's function gets the failure.
     """
 
     queue: str
@@ -63,6 +67,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     payload: bytes | None = None
     log: list[LogLine] = []
     traceback: str = ""
+    step: str = ""
+    ending: str = ""
+    timeline: tuple[RecordedStep, ...] = ()
 
     @property
     def started(self) -> float:
@@ -76,7 +83,8 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     @property
     def has_details(self) -> bool:
         """Whether the attempt has anything that may quote its payload."""
-        return bool(self.error or self.fields or self.log or self.traceback or self.payload is not None)
+        texts = self.error or self.fields or self.log or self.traceback or self.step or self.timeline
+        return bool(texts) or self.payload is not None
 
 
 class Gap(Struct, frozen=True):

@@ -81,7 +81,11 @@ def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
     for outcome, name in {(each.outcome, each.name) for each in attempts}:
         keys |= {kind_key(outcome, None), kind_key(None, name), kind_key(outcome, name)}
     keys |= {parent_key(each.parent_id) for each in attempts if each.parent_id}
-    if detailed := [each for each in attempts if each.error or each.fields or each.payload or each.log]:
+    if detailed := [
+        each
+        for each in attempts
+        if each.error or each.fields or each.payload or each.log or each.step or each.timeline
+    ]:
         keys.add(DETAILS)
         keys |= {value_key(value) for each in detailed for values in each.fields.values() for value in values}
     hashes = sorted(map(zlib.crc32, map(str.encode, keys)))

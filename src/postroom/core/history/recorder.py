@@ -15,6 +15,7 @@ from msgspec import Struct
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
+from postroom.base.wire.steps import StepReport
 from postroom.brokers.segments import GapRow, Segment
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
@@ -54,7 +55,7 @@ class Recorder:
     gap. Each write also moves the consumer's own gap, which begins where its written attempts end. That gap remains
     if the consumer is killed.
 
-    One thread calls ``record`` and ``logged``, which never block."""
+    One thread calls ``record``, ``annotate`` and ``logged``, which never block."""
 
     def __init__(self, store: HistoryStore, queues: Mapping[str, Kept], release: str) -> None:
         self.queues = queues
@@ -63,6 +64,7 @@ class Recorder:
         self._id = new_id()
         self._host, self._pid = storable(socket.gethostname()), os.getpid()
         self._lines: dict[tuple[str, str], list[LogLine]] = {}
+        self._annotation: tuple[Delivery, StepReport] | None = None
         # Each counter has one thread that changes it, and a deque is thread-safe, so ``record`` needs no lock.
         self._buffer: deque[tuple[list[RecordedAttempt], int]] = deque()
         self._added = self._taken = self._written = 0  # bytes
@@ -106,6 +108,11 @@ class Recorder:
                 attempt.payload = message.body
                 size += len(message.body)
             attempts.append(attempt)
+        annotation, self._annotation = self._annotation, None
+        if annotation is not None and annotation[0] is events[0]:
+            attempt, report = attempts[0], annotation[1]
+            attempt.step, attempt.ending, attempt.timeline = report.step, report.ending, report.timeline
+            size += sum(ATTEMPT_BYTES + len(row.error) for step in report.timeline for row in (step, *step.parts))
         buffered = self._added - self._taken + size
         if buffered > MAX_BUFFERED:
             self._refused += 1
@@ -114,6 +121,10 @@ class Recorder:
         self._buffer.append((attempts, size))
         if buffered > MAX_BUFFERED // 4:
             self._wake.set()
+
+    def annotate(self, event: Delivery, report: StepReport) -> None:
+        """Adds a flow's report to the attempt of this event, which must be the next that is recorded."""
+        self._annotation = event, report
 
     def logged(self, queue: str, event_id: str, line: LogLine) -> None:
         """Keeps a log line of a running event until its attempt is recorded. Beyond ``MAX_LOGGING`` events, the lines

@@ -15,6 +15,7 @@ from msgspec import structs
 
 from postroom.base.settings import HISTORY_OFF, HistoryOptions
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.steps import RecordedStep
 from postroom.base.wire.stream import RECENT_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
@@ -124,9 +125,9 @@ class HistoryStore:
         return sorted((gap for gap in concerned if gap.until >= since), key=attrgetter("since"))
 
     def erase(self, matches: Callable[[RecordedAttempt], bool], dry_run: bool = False) -> list[RecordedAttempt]:
-        """Removes the fields, payload, log, error and traceback of the attempts that have any and that ``matches``
-        selects. Returns these attempts as they were, and with ``dry_run`` changes nothing. That they have run stays
-        on record. It also works if the history has been turned off."""
+        """Removes the fields, payload, log, error, traceback and steps of the attempts that have any and that
+        ``matches`` selects. Returns these attempts as they were, and with ``dry_run`` changes nothing. That they have
+        run stays on record. It also works if the history has been turned off."""
         erased: list[RecordedAttempt] = []
         seen: set[int] = set()
         for _ in range(MAX_RESTARTS if self.keeps_details else 0):
@@ -266,7 +267,7 @@ def _has_value(attempt: RecordedAttempt, field: str | None, value: str) -> bool:
 
 
 def _bare(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
-    return structs.replace(attempt, error=error, fields={}, payload=None, log=[], traceback="")
+    return structs.replace(attempt, error=error, fields={}, payload=None, log=[], traceback="", step="", timeline=())
 
 
 def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
@@ -278,7 +279,14 @@ def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
     is_type = attempt.outcome in ("failed", "buried") and _EXCEPTION.fullmatch(kind)
     bare = _bare(attempt, kind if is_ours or is_type else "")
     bare.fields = {path: [_digest(value) for value in values] for path, values in attempt.fields.items()}
+    bare.step, bare.timeline = attempt.step, tuple(map(_concealed_step, attempt.timeline))
     return bare
+
+
+def _concealed_step(step: RecordedStep) -> RecordedStep:
+    kind = step.error.partition(":")[0]
+    error = kind if _EXCEPTION.fullmatch(kind) else ""
+    return structs.replace(step, error=error, parts=tuple(map(_concealed_step, step.parts)))
 
 
 def _revealed(attempt: RecordedAttempt, digest: str | None, value: str | None) -> RecordedAttempt:

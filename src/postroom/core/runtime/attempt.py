@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
+from postroom.base.wire.steps import StepReport
 
 
 class Attempt(Struct, eq=False):
@@ -19,9 +20,10 @@ class Attempt(Struct, eq=False):
     ``executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
     ``interruption`` returns the TimeLimitReached or EventCancelled for which an async worker's task was cancelled.
 
-    An extension may set three fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
+    An extension may set four fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
     longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
-    result. ``max_attempts`` replaces that of the queue if this attempt fails.
+    result. ``max_attempts`` replaces that of the queue if this attempt fails. ``steps`` is sent to the consumer with
+    the outcome.
     """
 
     queue: str
@@ -37,6 +39,7 @@ class Attempt(Struct, eq=False):
     max_attempts: int | None = None
     log_lines: int = 0  # that the history keeps so far
     log_characters: int = 0
+    steps: StepReport | None = None
 
 
 running: ContextVar[Attempt | None] = ContextVar("postroom_attempt", default=None)

@@ -42,7 +42,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     if now is not None:
         which = urlencode({"queue": queue, "id": its.id})
         context["error"] = error_text(now.error, payloads)
-        context["group"] = now.state == "dead" and error_group_id(now.error, now.name)
+        context["group"] = now.state == "dead" and error_group_id(now.error, now.name, now.step)
         context["actions"] = [
             (name, f"{reverse('postroom:action', args=[name])}?{which}")
             for name in SEARCH_ACTIONS

@@ -140,7 +140,7 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
     if its is None:
         return answer(request, "flow", wanted, {**context, "missing": missing}, queue)
     if its.event and its.event.state == "dead":
-        context["error"] = error_group_id(its.event.error)
+        context["error"] = error_group_id(its.event.error, its.event.name, its.event.step)
     payloads, start = may_see_payloads(request.user, queue), flow_start_event(broker, its.flow)
     context |= _in_words(_permitted(its, payloads), start.published if start else None)
     if start and payloads:

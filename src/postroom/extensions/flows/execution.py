@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.reply import WrongReply
+from postroom.base.wire.steps import StepFailure
 from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extend import Attempt, current, new_message
 from postroom.extensions.results.results import Row
@@ -32,7 +33,7 @@ from .journal import Journal, LeaveFunction
 from .record import WAIT, Suspension, Taken, taken_in
 from .signals import check_name
 from .step_call import StepCall
-from .step_key import StepKey
+from .step_key import StepKey, reported_name
 from .steps import Items, publish
 from .store import PRECISION, timer_id
 from .values import ValueType, encoded
@@ -41,6 +42,9 @@ Pause = float | timedelta | datetime
 
 RESERVE_TIMEOUT: Final = 1.0
 """Seconds for which ``idempotency_key`` waits for its write, which the step's own transaction may be blocking."""
+
+MAX_CAUGHT: Final = 100
+"""How many failed steps one attempt reports."""
 
 _PAST_FAILURES: Final = frozenset({h.ATTEMPTS, h.CRASHES, h.SUSPECT})
 
@@ -61,6 +65,10 @@ class Step(Struct):
     """Whether an earlier attempt has reserved the key."""
     uses_key: bool = False
     """Whether this attempt has called ``idempotency_key``."""
+
+    @property
+    def reported_name(self) -> str:
+        return reported_name(self.name, self.call.location)
 
 
 class Execution:
@@ -90,6 +98,11 @@ class Execution:
         self._outcome: BaseException | None = None
         """The exception that the latest operation has raised on purpose."""
         self._latest_operation = ""
+        self._report = journal.report
+        self._failed_steps: dict[str, str] = {}
+        """The reported names of the steps that have raised StepFailed in this replay, by checkpoint."""
+        self._caught: dict[str, StepFailure] = {}
+        """The failures that this attempt has stored and reports, by checkpoint."""
         self._cancellation: EventCancelled | None = None
         self._latest_deadline = 0.0
         self._outside = self._open_transactions()  # those of a TestCase do not count as atomic() around a step
@@ -210,6 +223,7 @@ class Execution:
         if self._attempt.checkpointed and not _PAST_FAILURES.isdisjoint(self.journal.event.headers):
             # The retry has no past failures, so this step gets all attempts and crashes for itself.
             raise Retry("the flow continues with its next step", after=0)
+        self._report.step = step.reported_name
         self._attempt.restart_time_limit(step.options.timeout)
         if not self.reports_progress:
             self._attempt.events[0].progress(text=step.name)
@@ -281,6 +295,7 @@ class Execution:
         it."""
         assert step.source is not None
         self._attempt.restart_time_limit()
+        self._report.step = ""
         body, shape = result
         return structs.replace(step.source, shape=shape).text(), body
 
@@ -305,6 +320,10 @@ class Execution:
         failure = failure_of(error)
         body = msgspec.json.encode(failure)
         step.row = self.journal.checkpoint(step.name, StepState.FAILED, step.source.text(), body)
+        self._report.step, self._failed_steps[step.name] = "", step.reported_name
+        if len(self._caught) < MAX_CAUGHT:
+            self._caught[step.name] = StepFailure(step.reported_name, failure.summary, failure.traceback)
+            self._report.caught.append(self._caught[step.name])
         if step.row.body == body:  # the cause has the traceback
             self._raise(structs.replace(failure, traceback="").exception(step.name), error)
 
@@ -315,6 +334,7 @@ class Execution:
         assert row is not None
         self._check_cancelled(step.name, is_over=row.state != StepState.CANCELLED)
         if row.state == StepState.FAILED:
+            self._failed_steps[step.name] = step.reported_name
             self._raise(_failure(row))
         return self._decoded(row, step.type.decode, source_in(row.source).shape)
 
@@ -363,8 +383,10 @@ class Execution:
                 journal.advance(row, StepState.STARTED, row.body)
             journal.suspend(Suspension(name, count))
         rows = [self._history.rows[name, item] for item in range(1, count + 1)]
-        if not return_exceptions and (failed := next((r for r in rows if r.state == StepState.FAILED), None)):
-            self._raise(_failure(failed))
+        if failed := next((row for row in rows if row.state == StepState.FAILED), None):
+            self._failed_steps[name] = reported_name(name, items.function_of(failed.item))
+            if not return_exceptions:
+                self._raise(_failure(failed))
         return [
             _failure(row) if row.state == StepState.FAILED else self._decoded(row, decode, _shape_of_item(row))
             for row, decode in zip(rows, items.decoders, strict=True)
@@ -490,7 +512,13 @@ class Execution:
         if self._leave is not None:
             raise self._leave
         if error is not None and (self._cancellation is None or not isinstance(error, EventCancelled)):
-            self._prepare_requeue(error)
+            causes = error, error.__cause__, error.__context__
+            failed = next((each for each in causes if isinstance(each, StepFailed)), None)
+            if failed is not None and (failed.step, 0) in self._history.rows:
+                self._report.step = self._failed_steps.get(failed.step, "")
+                if failed is error and failed.step in self._caught:  # it is the outcome of the attempt itself
+                    self._report.caught.remove(self._caught[failed.step])
+                self._prepare_requeue(error, failed)
             raise error
         try:
             body = None if self._cancellation is not None else encoded(returned, self.definition.queue.max_bytes)
@@ -499,19 +527,16 @@ class Execution:
         # A timer of release ad953c2 looks like a start, so the flow must not be forgotten before it has arrived.
         self.journal.end(body, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
 
-    def _prepare_requeue(self, error: BaseException) -> None:
+    def _prepare_requeue(self, error: BaseException, failed: StepFailed) -> None:
         """Deletes the failure of the step whose StepFailed buries the flow, so that a requeue runs the step again. If
         the flow has gone on since that step, it adds a note to the error instead."""
-        failed = next(
-            (each for each in (error, error.__cause__, error.__context__) if isinstance(each, StepFailed)), None
-        )
-        if failed is None or (failed.step, 0) not in self._history.rows:
-            return
         attempt = 1 if self._attempt.checkpointed else self._attempt.events[0].attempt
         if not is_last(error, self.definition.rules, attempt, self.definition.queue.max_attempts, None):
             return
         if failed.step == self._latest_operation:
             self.journal.forget_failure(failed.step)
+            if failed.step in self._caught:  # its checkpoint is gone, so the dead letter counts the step's attempts
+                self._attempt.checkpointed = False
         else:
             error.add_note(
                 "\nThe flow has gone on after this failure, so a requeue does not run the step again. "

@@ -58,7 +58,7 @@ class Flows(Extension):
     def on_result(self, attempt: Attempt, result: Any) -> None:
         (message,) = attempt.messages
         if h.STEP in message.headers:
-            steps.store_result(message, result, find_queue(attempt.queue).max_bytes)
+            steps.store_result(attempt, result, find_queue(attempt.queue).max_bytes)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
         """Ends the flow or fails the step of an event that is discarded, because nothing else would."""

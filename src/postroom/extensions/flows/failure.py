@@ -61,6 +61,5 @@ def is_last(
 def check_attempts(headers: Headers, own: int | None) -> None:
     """Raises Bury if a crash has ended the last of a step's ``own`` attempts. The consumer retries the event all the
     same, because it knows only the queue's limits."""
-    error = h.text(headers, h.LAST_ERROR)
-    if own and h.CRASHES in headers and error.startswith("its executor ") and h.number(headers, h.ATTEMPTS) >= own:
-        raise Bury(error)
+    if own and h.has_just_crashed(headers) and h.number(headers, h.ATTEMPTS) >= own:
+        raise Bury(h.text(headers, h.LAST_ERROR))

@@ -12,10 +12,11 @@ from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.steps import StepReport
 from postroom.errors import BrokerError
 from postroom.extend import Attempt
 from postroom.extensions.results.results import MAX_RETENTION, Row
-from postroom.extensions.results.states import FlowState, StepState
+from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from . import exactly_once, waits
 from .definition import Definition
@@ -23,7 +24,7 @@ from .failure import CANCELLED
 from .history import INSERTED_SPACING, ONCE, History
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
 from .record import BEGUN, NOTIFIED, Begun, Record, Stored, Suspension
-from .step_key import StepKey, step_key_in
+from .step_key import StepKey, reported_name, step_key_in
 from .store import FlowStore
 
 log = logging.getLogger("postroom")
@@ -66,6 +67,7 @@ class Journal:
         self.store = FlowStore(definition.queue.name)
         self.has_transactions = False
         """Whether the function has steps that store their results in the application's database."""
+        self.report = attempt.steps = StepReport()
         self._results = self.store.results
         self._lease = new_id()
         self._unwritten: list[str] = []
@@ -227,6 +229,8 @@ class Journal:
         stored, action = self.store.apply(self.id, self._stored, arrived, kept or self._retention)
         if stored is None or action is Action.POSTPONE:
             self._lose(stored)
+        if stored.state in ENDED:
+            self.report.ending = stored.state.name.lower()
         self._stored = stored
         return action
 
@@ -238,6 +242,7 @@ class Journal:
     def suspend(self, suspension: Suspension, describe: Callable[[], str] | None = None) -> NoReturn:
         self._continue(Suspends(self._lease, suspension))
         self.store.arm(self.id, self._stored, first=True)
+        self.report.step = reported_name(suspension.operation)
         if describe is not None:
             log.info("%s %s is suspended: the flow waits for %s", self.store.queue, self.id, describe())
         raise LeaveFunction(None)

@@ -1,5 +1,6 @@
 """Identifies the step of a flow that an event's result belongs to."""
 
+import re
 from typing import Final
 
 from msgspec import Struct
@@ -8,6 +9,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 
 ID_PREFIX: Final = "step-"
+UNNAMED: Final = ("partial", "each", "all")
+"""The names that the steps of a ``partial`` and of ``Run.all`` get."""
 
 
 class StepKey(Struct, frozen=True):
@@ -23,6 +26,18 @@ class StepKey(Struct, frozen=True):
 
     def header(self) -> str:
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
+
+
+def base_name(checkpoint: str) -> str:
+    """Returns the name of a checkpoint without its number and its turn."""
+    return re.sub(r"(#\d+)?(@\d+)?$", "", checkpoint)
+
+
+def reported_name(checkpoint: str, function: str = "") -> str:
+    """Returns the name by which a step's failures are grouped. If the step has no telling name, that is the name of
+    its ``function``, which is given as ``module:name``."""
+    base = base_name(checkpoint)
+    return (function.rpartition(":")[2] if function and base in UNNAMED else base)[: h.MAX_NAME_LENGTH]
 
 
 def item_id(seed: str, item: int) -> str:

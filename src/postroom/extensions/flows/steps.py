@@ -5,7 +5,6 @@ process that stores the last item wakes the flow.
 """
 
 import inspect
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,6 +16,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
+from postroom.base.wire.steps import StepFailure, StepReport
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extend import Attempt, Queue, SweepAction, broker, find_assignment, new_message, send_messages
 from postroom.extensions.results.retrying import retry_while_unavailable
@@ -39,11 +39,9 @@ from .functions import (
 )
 from .messages import Call
 from .signals import has_flow
-from .step_key import StepKey, item_id, step_key_in
+from .step_key import StepKey, item_id, reported_name, step_key_in
 from .store import FlowStore
 from .values import ANY, encoded, in_order, shape_of
-
-log = logging.getLogger("postroom")
 
 MAX_ITEMS: Final = 100_000
 
@@ -70,6 +68,11 @@ class Items(Struct):
     @property
     def are_flows(self) -> bool:
         return find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
+
+    def function_of(self, item: int) -> str:
+        """Returns the path of the function of an item, which counts from 1. It is empty for a step on a queue."""
+        payload = self.payloads[item - 1]
+        return payload.function if isinstance(payload, Call) else ""
 
     def events(self, attempt: Attempt) -> list[Message]:
         """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
@@ -257,23 +260,22 @@ def _unique(event: Message, key: StepKey) -> str:
 
 def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseException) -> Finished | Failure:
     own, number = call.max_attempts or None, attempt.events[0].attempt
+    key = step_key_in(attempt.messages[0])
+    attempt.steps = StepReport(reported_name(key.step, call.function))
     # A result that does not fit is final, because the step has had its effect.
     if not isinstance(error, WrongReply) and not is_last(
         error, definition.rules, number, definition.steps.max_attempts, own
     ):
         attempt.max_attempts = own
         raise error
-    key = step_key_in(attempt.messages[0])
     if call.once and (result := result_despite_failure(definition.using, key, _unique(attempt.messages[0], key))):
         return Finished(*result)
-    which = (key.step, key.item, key.count)
-    log.warning("%s %s: step %r %d of %d was given up", key.queue, key.flow, *which, exc_info=error)
     return failure_of(error)
 
 
-def store_result(event: Message, value: Any, max_bytes: int) -> None:
+def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
     """Stores the result of a step's event. A ``Failure``, or a result that cannot be encoded, fails the step."""
-    key = step_key_in(event)
+    key = step_key_in(attempt.messages[0])
     try:
         if not isinstance(value, Failure | Finished):
             value = Finished(encoded(value, max_bytes), "")
@@ -281,5 +283,7 @@ def store_result(event: Message, value: Any, max_bytes: int) -> None:
         value = Failure("WrongReply", str(error))
     if isinstance(value, Failure):
         FlowStore(key.queue).fail_item(key, value)
+        report = attempt.steps = attempt.steps or StepReport(reported_name(key.step))
+        report.caught.append(StepFailure(report.step, value.summary, value.traceback))
     else:
         FlowStore(key.queue).store_item(key, StepState.DONE, value.shape, value.body)

@@ -86,7 +86,10 @@ def _with_error(text: str) -> LetterChooser:
 
 def _in_group(error: str) -> LetterChooser:
     """Returns a chooser of the letters whose ``error_group_id`` is ``error``."""
-    return lambda message: error_group_id(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
+    return lambda message: (
+        error_group_id(h.text(message.headers, h.REASON), h.name_of(message.headers), h.step_of(message.headers))
+        == error
+    )
 
 
 def _with_payload(text: str, whole: bool) -> LetterChooser:
@@ -179,7 +182,7 @@ def group_dead_letters(
     def look(queue: str, message: Message) -> None:
         if choose(message):
             latest = dead_letter_details(message)
-            key = queue, error_group_id(latest.reason, latest.name)
+            key = queue, error_group_id(latest.reason, latest.name, latest.step)
             group = found.pop(key, None) or LetterGroup(*key, 0, latest, deque(maxlen=MAX_LISTED))
             found[key] = group
             group.count += 1
@@ -219,10 +222,10 @@ def queues_with_dead_letters(broker: Broker) -> list[str]:
     return queues
 
 
-def error_group_id(reason: str, name: str = "") -> str:
-    """Returns a hash of an event's name and the ``error_groups.signature`` of its reason, by which dead letters are
-    grouped."""
-    return sha256((name + signature(reason)).encode(errors="replace")).hexdigest()[:16]
+def error_group_id(reason: str, name: str = "", step: str = "") -> str:
+    """Returns a hash of an event's name and the ``error_groups.signature`` of its reason and step, by which dead
+    letters are grouped."""
+    return sha256((name + signature(reason, step)).encode(errors="replace")).hexdigest()[:16]
 
 
 def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: str) -> str:

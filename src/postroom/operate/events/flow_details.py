@@ -79,13 +79,15 @@ class FlowStep(Struct, frozen=True):
 
 class FlowEvent(Struct, frozen=True):
     """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
-    attempt, or why it is dead. ``progress``: what its worker says, if that runs."""
+    attempt, or why it is dead. ``progress``: what its worker says, if that runs. ``step``: the failed one."""
 
     state: EventState
     due: float = 0.0
     error: str = ""
     traceback: str = ""
     progress: Progress | None = None
+    name: str = ""
+    step: str = ""
 
     @property
     def where(self) -> str:
@@ -240,7 +242,8 @@ def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent |
     if found is None:
         return None
     error = h.text(found.headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
-    return FlowEvent(found.state, found.due, error, h.text(found.headers, h.TRACEBACK))
+    name, step = h.name_of(found.headers), h.step_of(found.headers)
+    return FlowEvent(found.state, found.due, error, h.text(found.headers, h.TRACEBACK), name=name, step=step)
 
 
 def flow_start_event(broker: Broker, flow: Flow) -> Message | None:

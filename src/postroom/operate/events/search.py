@@ -97,6 +97,8 @@ class SearchHit(Struct):
     """The id of the flow whose wait this event ends, if it is a timer."""
     failed: bool = False
     """Whether a delayed event has failed or was postponed. Otherwise it was published with a delay."""
+    step: str = ""
+    """The step of a flow in which the event has failed, or at which its attempt has ended."""
 
     @property
     def label(self) -> str:
@@ -512,6 +514,7 @@ def hit_of(queue: str, event: Browsed) -> SearchHit:
     )
     hit.attempt, hit.error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
     hit.published, hit.failed = message.published, h.was_rescheduled(headers)
+    hit.step = h.step_of(headers)
     hit.timer_of = flows.timed_flow(queue, message)
     if not hit.timer_of:  # without its timer, a flow's wait would never time out
         hit.mark = mark(queue, message)
@@ -528,6 +531,7 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
         attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error
     )
     hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
+    hit.step = attempt.step
     hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
     return hit
 
