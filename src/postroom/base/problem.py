@@ -14,7 +14,13 @@ from .policy.failures import MAX_ERRORS
 BACKLOGS: Final = frozenset({CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY})
 
 EXPECTED: Final = frozenset(
-    {CheckState.PAUSED, CheckState.STOPPING, CheckState.NEEDS_NEWER_CODE, CheckState.LONG_RUNNING}
+    {
+        CheckState.PAUSED,
+        CheckState.STARTING,
+        CheckState.STOPPING,
+        CheckState.NEEDS_NEWER_CODE,
+        CheckState.LONG_RUNNING,
+    }
 )
 """States that are part of a deploy, of maintenance or of a long job. They are shown, but send no alert."""
 
@@ -47,6 +53,9 @@ class Problem(Struct, frozen=True):
     """Up to 20 different errors, written like ``error``, the most frequent first."""
     quiet: float = 0.0
     """For ``often-failing``, the seconds since the latest failure."""
+    common: tuple[tuple[str, str], ...] = ()
+    """What most of the affected events have in common, as pairs of a kind and a value. The kinds are ``name``,
+    ``step``, ``release``, ``host``, ``consumer``, and ``occupied_by`` for the queue that occupies their pool."""
 
     @property
     def key(self) -> str:

@@ -5,7 +5,8 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, first_line, progress, span, with_name
+from postroom.base.formatting import UNKNOWN, counted, first_line, progress, span, with_name
+from postroom.base.policy.report import WorkerReport, main_occupant
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.operate.health import REPORT_TIMEOUT, list_queues
 
@@ -20,8 +21,8 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the running events, longest first, then idle consumers, then the stacks of long-running workers. Names
-    on stderr the queues for which some consumer did not answer."""
+    """Prints the running events, longest first, then other consumers, then the stacks of long-running workers.
+    Names on stderr the queues for which some consumer did not answer."""
     listed = list_queues(broker_for(args), args.names, [], everyone=True)
     reports = [report for state in listed.queues for report in state.reports]
     running = [(each, report) for report in reports for each in report.running]
@@ -49,9 +50,9 @@ def run(args: Any) -> None:
         ]
         for each, report in running
     ]
-    busy = {report.consumer for _, report in running}
-    for consumer in sorted({report.consumer for report in reports} - busy):
-        rows.append([UNKNOWN] * 5 + [f"{safe(consumer)}: idle", UNKNOWN])
+    for consumer in sorted({report.consumer for report in reports}):
+        if activity := _other_activity([report for report in reports if report.consumer == consumer]):
+            rows.append([UNKNOWN] * 5 + [f"{safe(consumer)}: {activity}", UNKNOWN])
     if rows:
         heads = ("QUEUE", "EVENT", "RUNNING FOR", "TIME LIMIT", "PID", "CONSUMER", "PROGRESS")
         show(table(heads, rows, right=(2, 3, 4)))
@@ -61,3 +62,13 @@ def run(args: Any) -> None:
                 show(safe_lines(each.stack.rstrip()))
     elif not silent:
         show(typed("no consumer runs: postroom process_queue --all starts one"))
+
+
+def _other_activity(reports: list[WorkerReport]) -> str:
+    """Returns what a consumer does apart from running the events in its reports, or an empty string."""
+    if orphans := sum(report.orphans for report in reports):
+        return f"holds {counted(orphans, 'task')} that a disconnected consumer may still be running"
+    if any(report.running for report in reports):
+        return ""
+    occupant = next(filter(None, (main_occupant([report]) for report in reports)), None)
+    return f"busy with {counted(occupant.events)} of {safe(occupant.queue)}" if occupant else "idle"

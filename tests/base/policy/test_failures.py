@@ -46,10 +46,10 @@ def test_several_consumers_are_judged_together() -> None:
     assert _of(20.0, one, other) == []
 
 
-def test_a_failure_is_forgotten_after_an_hour() -> None:
+def test_a_retried_event_is_gone_after_an_hour() -> None:
     consumer = Failures()
     for event in "abc":
-        consumer.failed(0.0, event, "ValueError")
+        consumer.failed(0.0, event, "ValueError", fate="retried")
     assert _of(3599.0, consumer)
     assert _of(3601.0, consumer) == []
 

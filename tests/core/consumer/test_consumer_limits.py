@@ -40,7 +40,7 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_of
     assert state.clear == minutes * 60
     (problem,) = ProblemFinder(stage.broker).of_queues(found)
     assert problem.state is CheckState.BACKLOG_BURST
-    assert f"98 events waiting need {minutes * 60:,} s to clear" in problem.what
+    assert f"98 events waiting need about {minutes * 60:,} s to clear" in problem.what
     (status, *_) = run_checks.of_queues("queues", stage.broker, [queue], found, lambda _: Bounds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
 

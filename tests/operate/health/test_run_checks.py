@@ -81,7 +81,7 @@ def test_from_start_to_end(project: Project) -> None:
         eventually(lambda: project.look(invites).dead == 1, consumer)
         result = check(project, "queues", invites)
         assert result.status == 1
-        assert f"{invites}: 1 dead letter, 0 allowed [dead-letters]; next: postroom dead list {invites}" in result.out
+        assert f"{invites}: 1 dead letter [dead-letters]; next: postroom dead list {invites}" in result.out
         assert check(project, "queues", invites, "--dead", "1").status == 0
 
         project.ok("pause", invites)
@@ -216,7 +216,7 @@ def see_a_stuck_worker(project: Project) -> None:
         eventually(lambda: project.figures(project.invites)["rate"] > 0, consumer)
         result = check(project, "queues")
         assert result.status == 1, result
-        assert re.search(r"waiting need \d+ s to clear, above 2 s \(in a burst\) \[backlog-burst\]", result.out)
+        assert re.search(r"waiting need about \d+ s to clear, above 2 s \(in a burst\) \[backlog-burst\]", result.out)
         assert ";1;1000" in result.out
         result = check(project, "queues", "--burst", "1,2", "--steady", "1,2")
         assert result.status == 2, result

@@ -29,6 +29,7 @@ class Minute(Struct):
     seconds: float = 0.0
     consumers: set[tuple[str, int]] = set()
     release: str = ""
+    failed: int = 0
 
     @property
     def mean(self) -> float:
@@ -45,7 +46,8 @@ class Slowdown(Struct, frozen=True):
 
 
 class Causes(Struct, frozen=True):
-    """Why a queue has had a backlog ``since`` this Unix time. ``arriving`` and ``finishing`` are events per second.
+    """Why a queue has had a backlog ``since`` this Unix time. ``arriving`` and ``finishing`` are events per second;
+    the former is an estimate of the average since then, and says nothing about the present.
     ``usual_rate`` and ``usual_consumers`` are set only if their change is a cause."""
 
     since: float
@@ -85,7 +87,13 @@ def causes(
     consumers = counts[(len(counts) - 1) // 2] if len(counts) > 1 else 0  # the median, because a deploy doubles them
     fewer = consumers if consumers > len(reports) else None
     rate = sum(minute.consumed for minute in before) / (before[-1].began + 60 - before[0].began) if before else None
-    more = flood is None and rate is not None and arriving >= rate * MORE * (2 if slower or fewer else 1)
+    # A single minute may be the beginning of this very backlog.
+    more = (
+        flood is None
+        and len(before) > 1
+        and rate is not None
+        and arriving >= rate * MORE * (2 if slower or fewer else 1)
+    )
     return Causes(now - lasted, arriving, finishing, flood, slower, fewer, rate if more else None)
 
 

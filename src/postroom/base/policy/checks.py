@@ -5,11 +5,13 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from .failures import MANY, Failure, always_failing, needs_newer_code
+from .failures import MANY, Failure, FailureReport, always_failing, needs_newer_code
 from .report import Running, WorkerReport, backlog, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
 ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no worker is known
+SCALE_UP = 60.0  # seconds for which an event may wait for the first consumer of a queue that scales to zero
+UNPROVEN = 60.0  # seconds after which new consumers that have finished none of the waiting events cause a warning
 UNRELAYED = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
 
 
@@ -56,6 +58,7 @@ class CheckState(enum.StrEnum):
     CANNOT_CHECK = "cannot-check"
     OLD_FILE = "old-file"
     OFTEN_FAILING = "often-failing"
+    DROPPED = "dropped"
     OLD_PAUSE = "old-pause"
     SCHEDULE_LATE = "schedule-late"
     SCHEDULE_BROKEN = "schedule-broken"
@@ -72,18 +75,21 @@ class CheckState(enum.StrEnum):
 class Bounds(Struct, frozen=True):
     """The thresholds of the checks. ``burst`` and ``steady`` are (warning, critical) for the estimated drain time, in
     seconds. ``burst`` applies if the queue was empty within ``steady_after`` seconds. ``stuck`` is the seconds for
-    which events may wait without any finishing. ``dead`` is the number of dead letters that is tolerated."""
+    which events may wait without any finishing. ``dead`` is the number of dead letters that is tolerated.
+    A queue that ``scales_to_zero`` needs no consumer while it is idle."""
 
     burst: tuple[float, float] = (120.0, 240.0)
     steady: tuple[float, float] = (30.0, 60.0)
     steady_after: float = 300.0
     stuck: float = 180.0
     dead: int = 0
+    scales_to_zero: bool = False
 
 
 class Seen(Struct, frozen=True):
     """The input of a check: the broker's counts for a queue, and its consumers' reports. Reports of consumers that
-    are shutting down are in ``stopping``. ``delayed`` is None if the broker does not know it."""
+    are shutting down are in ``stopping``. ``delayed`` and ``oldest`` are None if the broker does not know them.
+    ``former`` has the stored failures of consumers that no longer answer."""
 
     ready: int
     consumers: int
@@ -92,6 +98,12 @@ class Seen(Struct, frozen=True):
     reports: Sequence[WorkerReport]
     stopping: Sequence[WorkerReport] = ()
     delayed: int | None = None
+    oldest: float | None = None
+    former: Sequence[FailureReport] = ()
+
+    @property
+    def failures(self) -> list[FailureReport]:
+        return [*(report.failures for report in (*self.reports, *self.stopping)), *self.former]
 
 
 class Judgement(Struct, frozen=True):
@@ -130,7 +142,7 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
         return Judgement(Level.WARNING if events else Level.OK, CheckState.PAUSED)
     if broken := failing(seen):
         return broken
-    if events == 0:
+    if events == 0 or _is_scaled_to_zero(seen, bounds):
         return _fine(seen, 0.0)
     if _deserted(seen):
         return _unconsumed(seen)
@@ -142,12 +154,11 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
     seconds = time_to_clear(seen.ready, seen.reports)
     silent = answering(seen) < seen.consumers
     if seconds is None:
-        # No event is finished yet, but it is too early to worry.
-        return (
-            Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
-            if silent
-            else Judgement(Level.OK, CheckState.STARTING, still)
-        )
+        if silent:
+            return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
+        # It is too early to call the queue stuck. But it may have been stuck before a restart, which proves nothing.
+        is_doubtful = still > UNPROVEN or (seen.oldest or 0.0) > bounds.stuck
+        return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, still)
     state, (warn, critical) = _bound(seen.reports, bounds)
     if seconds > critical:
         return Judgement(Level.CRITICAL, state, seconds)
@@ -163,6 +174,8 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
     consumers of different projects. An idle consumer of an empty queue is fine."""
     if seen.paused:
         return Judgement(Level.WARNING, CheckState.PAUSED)
+    if _is_scaled_to_zero(seen, bounds):
+        return failing(seen) or _fine(seen)
     if _deserted(seen):
         return _unconsumed(seen)
     if any(report.problem for report in seen.reports):
@@ -185,7 +198,7 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
 def failing(seen: Seen) -> Judgement | None:
     """Returns FAILING if every event fails, unless the failed events are gone, and otherwise None. Fewer than
     ``MANY`` failed events only warn, because the events themselves may be bad."""
-    failures = always_failing([report.failures for report in seen.reports])
+    failures = always_failing(seen.failures)
     if are_gone(failures, seen):
         return None
     return Judgement(
@@ -255,6 +268,12 @@ def _stuck_after(reports: Sequence[WorkerReport], bounds: Bounds) -> float:
 def _deserted(seen: Seen) -> bool:
     """Returns whether the queue has no consumer, or only consumers that are shutting down."""
     return seen.consumers == 0 or (not seen.reports and len(seen.stopping) >= seen.consumers)
+
+
+def _is_scaled_to_zero(seen: Seen, bounds: Bounds) -> bool:
+    """Returns whether the queue is without consumers by design: it is idle, or its autoscaler still has time."""
+    is_early = not seen.ready or (seen.oldest is not None and seen.oldest < SCALE_UP)
+    return bounds.scales_to_zero and _deserted(seen) and not seen.reports and is_early
 
 
 def _fine(seen: Seen, seconds: float | None = None) -> Judgement:

@@ -1,7 +1,8 @@
 """Distinguishes a worker that always or often fails from a single bad event."""
 
+import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Literal
 
 from msgspec import Struct, structs
@@ -12,7 +13,7 @@ from .retry import MAX_NEWER_CODE_DELAY
 MANY: Final = 3
 """The number of failures that implicates the worker: of different events, or of one if it has never succeeded."""
 FORGET_AFTER: Final = 3600.0
-"""Seconds after which a failure does not count any more. No retry waits for longer."""
+"""Seconds after which a retried event that has not failed again must be gone, because no retry waits longer."""
 CODE_FOUND: Final = 2 * MAX_NEWER_CODE_DELAY
 """Seconds after which we assume that an event which needed newer code has been consumed elsewhere."""
 
@@ -26,11 +27,11 @@ MIN_EVENTS: Final = 5
 """A worker fails often if the share ``OFTEN`` of its attempts fail, and these are enough failures and events."""
 RECOVERED_AFTER: Final = 300.0
 RECOVERED_BY: Final = 50
-"""The seconds without a failure, or the consecutive successes, after which a worker no longer fails often."""
+"""The seconds with only successes, or the consecutive successes, after which a worker no longer fails often."""
 MAX_ERRORS: Final = 20
 
 Fate = Literal["", "retried", "buried"]
-"""What has become of a failed event. It is empty for a request, which is only answered, and if it is unknown."""
+"""What has become of a failed event. It is empty for a request, for a step that its flow catches, and if unknown."""
 
 
 def places(traceback: str) -> tuple[str, ...]:
@@ -49,10 +50,11 @@ class Failure(Struct, frozen=True):
     fate: str = ""  # a ``Fate``
 
 
-class RecentAttempts(Struct, frozen=True):
+class RecentAttempts(Struct, frozen=True, omit_defaults=True):
     """A queue's attempts of the last ``seconds``. ``events`` is the number of different events that have failed, and
     ``errors`` counts the failures by their ``signature``; both cover only the latest hundred failures. ``quiet`` and
-    ``streak`` are the seconds and the successes since the last failure."""
+    ``streak`` are the seconds and the successes since the last failure. ``names`` and ``steps`` count the same
+    failures as ``errors``, with an empty key for those that have none."""
 
     seconds: float = 0.0
     consumed: int = 0
@@ -61,6 +63,31 @@ class RecentAttempts(Struct, frozen=True):
     errors: dict[str, int] = {}
     quiet: float = FORGET_AFTER
     streak: int = 0
+    names: dict[str, int] = {}
+    steps: dict[str, int] = {}
+
+
+class Expiries(Struct, frozen=True):
+    """The events that have expired before they ran, by name, and the seconds since the latest did."""
+
+    names: dict[str, int]
+    quiet: float
+
+
+class Origin(Struct, frozen=True):
+    """Identifies a consumer. ``started`` is a Unix time, because a restarted container keeps its host and pid."""
+
+    host: str = ""
+    pid: int = 0
+    started: float = 0.0
+
+
+class _FailedAttempt(Struct, frozen=True):
+    at: float
+    event: str
+    error: str
+    name: str
+    step: str
 
 
 class _Bucket(Struct):
@@ -72,12 +99,15 @@ class _Bucket(Struct):
 class Failures:
     """Tracks a queue's failures in one consumer. All times must come from the same clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, origin: Origin | None = None) -> None:
+        self._origin = origin or Origin()
+        self._expired: Counter[str] = Counter()
+        self._expired_at = 0.0
         self._consumed: float | None = None
         self._latest: dict[str, tuple[float, int, str, Fate]] = {}  # since the last success
         self._newer: float | None = None
         self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE)  # only those with attempts
-        self._errors: deque[tuple[float, str, str]] = deque(maxlen=100)
+        self._errors: deque[_FailedAttempt] = deque(maxlen=100)
         self._streak = 0
 
     def consumed(self, now: float, events: int = 1) -> None:
@@ -86,7 +116,9 @@ class Failures:
         self._bucket(now).consumed += events
         self._streak += events
 
-    def failed(self, now: float, event: str, error: str, message: str = "", fate: Fate = "") -> None:
+    def failed(
+        self, now: float, event: str, error: str, message: str = "", fate: Fate = "", name: str = "", step: str = ""
+    ) -> None:
         """Records a failed attempt. ``error`` is as in ``Failure``, and ``message`` is the whole error. Only the
         latest ``MANY`` events are kept."""
         attempts = self._latest.pop(event, (now, 0, "", ""))[1]
@@ -94,17 +126,28 @@ class Failures:
         if len(self._latest) > MANY:
             del self._latest[next(iter(self._latest))]
         self._bucket(now).failed += 1
-        self._errors.append((now, event, (message or error)[:300]))
+        self._errors.append(_FailedAttempt(now, event, (message or error)[:300], name, step))
         self._streak = 0
+
+    def expired(self, now: float, name: str) -> None:
+        """Records that an event with this name has expired before it ran."""
+        if self._expiries(now) is None:
+            self._expired.clear()
+        self._expired[name if name in self._expired or len(self._expired) < MAX_ERRORS else ""] += 1
+        self._expired_at = now
 
     def newer(self, now: float) -> None:
         """Records that an event needs newer code."""
         self._newer = now
 
-    def report(self, now: float) -> "FailureReport":
+    def report(self, now: float, release: str = "") -> "FailureReport":
         failures = [Failure(event, now - its[0], *its[1:]) for event, its in self._latest.items()]
         consumed, newer = (None if at is None else now - at for at in (self._consumed, self._newer))
-        return FailureReport(consumed, failures, newer, self._recent(now))
+        return FailureReport(consumed, failures, newer, self._recent(now), self._expiries(now), self._origin, release)
+
+    def _expiries(self, now: float) -> Expiries | None:
+        quiet, consumed = now - self._expired_at, math.inf if self._consumed is None else now - self._consumed
+        return Expiries(dict(self._expired), quiet) if self._expired and not _is_over(quiet, consumed) else None
 
     def _bucket(self, now: float) -> _Bucket:
         if not self._buckets or now - self._buckets[-1].began >= BUCKET:
@@ -117,20 +160,70 @@ class Failures:
             if now - bucket.began > (FORGET_AFTER if total.consumed + total.failed < SAMPLE else WINDOW):
                 break
             total = _Bucket(bucket.began, total.consumed + bucket.consumed, total.failed + bucket.failed)
-        failures = [(event, error) for at, event, error in self._errors if at >= total.began]
-        errors = dict(Counter(signature(error) for _, error in failures).most_common(MAX_ERRORS))
-        quiet = now - self._errors[-1][0] if self._errors else FORGET_AFTER
-        events = len({event for event, _ in failures})
-        return RecentAttempts(now - total.began, total.consumed, total.failed, events, errors, quiet, self._streak)
+        failures = [each for each in self._errors if each.at >= total.began]
+        return RecentAttempts(
+            seconds=now - total.began,
+            consumed=total.consumed,
+            failed=total.failed,
+            events=len({each.event for each in failures}),
+            errors=_most_frequent([Counter(signature(each.error) for each in failures)]),
+            quiet=now - self._errors[-1].at if self._errors else FORGET_AFTER,
+            streak=self._streak,
+            names=_most_frequent([Counter(each.name for each in failures)]),
+            steps=_most_frequent([Counter(each.step for each in failures)]),
+        )
 
 
-class FailureReport(Struct, frozen=True):
+class FailureReport(Struct, frozen=True, omit_defaults=True):
     """A consumer's recent failures in one queue."""
 
     consumed: float | None = None  # seconds since the last success; None if there was none
     latest: list[Failure] = []  # at most ``MANY`` events that have failed since then, oldest first
     newer: float | None = None  # seconds since an event last needed newer code; None if none did
     recent: RecentAttempts = RecentAttempts()
+    expiries: Expiries | None = None
+    origin: Origin = Origin()
+    release: str = ""
+
+    @property
+    def is_clean(self) -> bool:
+        """Whether nothing has recently failed or expired."""
+        return not (self.latest or self.recent.failed or self.expiries)
+
+
+def to_store(report: FailureReport) -> FailureReport:
+    """Returns the part of a report that must outlive its consumer. It has no error messages, because ``erase`` cannot
+    reach the stream that stores it."""
+    if report.is_clean:
+        return FailureReport(report.consumed)
+    return structs.replace(report, newer=None, recent=structs.replace(report.recent, errors={}))
+
+
+def remainder(stored: FailureReport, age: float, succeeded: float, successes: int) -> FailureReport:
+    """Returns what still holds of a report that was stored ``age`` seconds ago. ``succeeded`` is the seconds since
+    the queue's latest success in any consumer, and ``successes`` is their number since the report."""
+    latest = [structs.replace(each, seconds=each.seconds + age) for each in stored.latest]
+    recent = structs.replace(stored.recent, seconds=stored.recent.seconds + age, quiet=stored.recent.quiet + age)
+    is_outdated = successes >= SAMPLE or recent.quiet > FORGET_AFTER or _is_over(recent.quiet, succeeded)
+    expiries = stored.expiries and structs.replace(stored.expiries, quiet=stored.expiries.quiet + age)
+    return structs.replace(
+        stored,
+        consumed=None if stored.consumed is None else stored.consumed + age,
+        latest=[each for each in latest if each.seconds < succeeded],
+        recent=RecentAttempts() if is_outdated else recent,
+        expiries=None if expiries is None or _is_over(expiries.quiet, succeeded) else expiries,
+    )
+
+
+def last_success(reports: Sequence[FailureReport]) -> float:
+    """Returns the seconds since any of these consumers succeeded, or infinity."""
+    return min((report.consumed for report in reports if report.consumed is not None), default=math.inf)
+
+
+def still_expiring(reports: Sequence[FailureReport]) -> list[Expiries]:
+    """Returns the consumers' expiries, except those from which the queue has recovered."""
+    succeeded = last_success(reports)
+    return [each.expiries for each in reports if each.expiries and not _is_over(each.expiries.quiet, succeeded)]
 
 
 def needs_newer_code(reports: Sequence[FailureReport]) -> bool:
@@ -148,11 +241,11 @@ def always_failing(reports: Sequence[FailureReport]) -> list[Failure]:
 
 def since_success(reports: Sequence[FailureReport]) -> list[Failure]:
     """Returns the events that have failed since any consumer of the queue last succeeded, newest first."""
-    since = min([FORGET_AFTER, *(report.consumed for report in reports if report.consumed is not None)])
+    since = last_success(reports)
     attempts: defaultdict[str, int] = defaultdict(int)
     latest: dict[str, Failure] = {}
     for failure in sorted((each for report in reports for each in report.latest), key=lambda each: each.seconds):
-        if failure.seconds < since:
+        if failure.seconds < since and (failure.fate != "retried" or failure.seconds < FORGET_AFTER):
             attempts[failure.event] += failure.attempts
             latest.setdefault(failure.event, failure)
     return [structs.replace(failure, attempts=attempts[event]) for event, failure in latest.items()]
@@ -161,22 +254,34 @@ def since_success(reports: Sequence[FailureReport]) -> list[Failure]:
 def together(reports: Sequence[FailureReport]) -> RecentAttempts:
     """Adds up the recent attempts of a queue's consumers."""
     recent = [report.recent for report in reports]
-    errors: Counter[str] = sum((Counter(each.errors) for each in recent), Counter())
     return RecentAttempts(
         seconds=max((each.seconds for each in recent), default=0.0),
         consumed=sum(each.consumed for each in recent),
         failed=sum(each.failed for each in recent),
         events=max((each.events for each in recent), default=0),  # a retry may have run in another consumer
-        errors=dict(errors.most_common(MAX_ERRORS)),
+        errors=_most_frequent(each.errors for each in recent),
         quiet=min((each.quiet for each in recent), default=FORGET_AFTER),
         streak=min((each.streak for each in recent if each.failed), default=0),
+        names=_most_frequent(each.names for each in recent),
+        steps=_most_frequent(each.steps for each in recent),
     )
 
 
 def often_failing(recent: RecentAttempts) -> bool:
     """Returns whether a high share of attempts fail, for enough different events, while others succeed. Returns False
     once the worker has recovered."""
-    if recent.quiet > RECOVERED_AFTER or recent.streak >= RECOVERED_BY or not recent.consumed:
+    if (recent.quiet > RECOVERED_AFTER and recent.streak) or recent.streak >= RECOVERED_BY or not recent.consumed:
         return False
     is_high = recent.failed >= OFTEN * (recent.consumed + recent.failed)
     return is_high and recent.failed >= MIN_FAILURES and recent.events >= MIN_EVENTS
+
+
+def _is_over(quiet: float, succeeded: float) -> bool:
+    """Returns whether a fault that last occurred ``quiet`` seconds ago is over. Time alone does not show that: the
+    latest success, ``succeeded`` seconds ago, must have followed it."""
+    return quiet > RECOVERED_AFTER and succeeded < quiet
+
+
+def _most_frequent(counts: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    total: Counter[str] = sum(map(Counter, counts), Counter())
+    return dict(total.most_common(MAX_ERRORS))

@@ -29,6 +29,14 @@ class Running(Struct, frozen=True):
     name: str = ""
 
 
+class Occupant(Struct, frozen=True):
+    """Another queue, which runs so many ``events`` in the executors that a queue shares with it."""
+
+    queue: str
+    events: int
+    longest: Running
+
+
 class InHand(Struct, frozen=True):
     """A consumer's answer about an event that it holds. ``running`` is true once the worker has started. ``attempt``
     counts from 1. ``error`` is the error of the previous attempt, if any."""
@@ -102,6 +110,9 @@ class WorkerReport(Struct, frozen=True):
     disks: list[Disk] = []  # those of its disks that are nearly full
     payloads: dict[str, str] = {}  # the beginnings of those of ``running``, by id; only for those who may see them
     history: HistoryProgress | None = None  # None from a consumer of release 92c4fb24 or earlier
+    occupants: list[Occupant] = []  # only while none of this queue's events runs; those with the most events first
+    orphans: int = 0  # events that it holds until it knows whether another consumer still runs them
+    commonest_name: KeyShare | None = None  # among the events that it holds
 
 
 def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bool:
@@ -116,6 +127,18 @@ def busiest(keys: Counter[str]) -> KeyShare | None:
     """Returns the most frequent key with its share, or None if there is no key or the empty key, which stands for
     events without one, is the most frequent."""
     return next((KeyShare(key, events, keys.total()) for key, events in keys.most_common(1) if key), None)
+
+
+def main_occupant(reports: Sequence[WorkerReport]) -> Occupant | None:
+    """Returns the queue that runs the most events in this queue's pools, or None if this queue runs any itself."""
+    occupants = [each for report in reports for each in report.occupants]
+    if not occupants or any(report.running for report in reports):
+        return None
+    events: Counter[str] = Counter()
+    for each in occupants:
+        events[each.queue] += each.events
+    main = max(occupants, key=lambda each: (events[each.queue], each.longest.seconds))
+    return Occupant(main.queue, events[main.queue], main.longest)
 
 
 def stranger(reports: Sequence[WorkerReport], project: Collection[str]) -> WorkerReport | None:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Final
 
 from postroom.base.policy.blame import WITH_CONSUMER
-from postroom.base.policy.failures import Failures
 from postroom.base.policy.report import InHand, WorkerReport
 from postroom.base.policy.verdict import Moment, Reschedule, why_newer
 from postroom.base.wire import headers as h
@@ -75,7 +74,6 @@ class Deliveries:
                 self._add_queue(declaration)
                 continue
             queue = self.queues[declaration.name]
-            queue.failures = Failures()  # the new code may have fixed them
             if declaration.throttle is not None and queue.throttling is not None:
                 queue.throttling.change(declaration.throttle)
         for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):

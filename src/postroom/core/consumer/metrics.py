@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.policy.failures import Failures, to_store
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
@@ -39,6 +40,7 @@ class Metrics:
     def __init__(self) -> None:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
         self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
+        self.failures: dict[str, Failures] = {}  # of the queues with attempts since the last record
         self.release = ""
         self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
         self.unrecorded = False  # the history is turned off
@@ -75,13 +77,17 @@ class Metrics:
         """Returns the counts as a record and resets them. Returns None if there are none, or if they were already
         taken in this minute."""
         now = time.time()
-        if not self.counts or now // 60 <= self.minute:
+        if not (self.counts or self.failures) or now // 60 <= self.minute:
             return None
         self.minute = int(now // 60)
         taken = self.counts, dict(self._named)
         self.counts, self._named = defaultdict(Counts), defaultdict(dict)
+        failures = {
+            queue: to_store(its.report(time.monotonic(), self.release)) for queue, its in self.failures.items()
+        }
+        self.failures = {}
         at = now - APPEND_INTERVAL  # within the past interval
-        return MetricsRecord(socket.gethostname(), os.getpid(), at, *taken, release=self.release)
+        return MetricsRecord(socket.gethostname(), os.getpid(), at, *taken, release=self.release, failures=failures)
 
 
 class MetricsWriter:

@@ -6,6 +6,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.policy.failures import FailureReport
+
 METRICS: Final = "metrics.stream"
 
 BOUNDS: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3600.0)
@@ -83,3 +85,4 @@ class MetricsRecord(Struct, omit_defaults=True):
     queues: dict[str, Counts]
     named: dict[str, dict[str, Outcomes]] = {}
     release: str = ""
+    failures: dict[str, FailureReport] = {}  # by queue, so that its problems outlive the consumer

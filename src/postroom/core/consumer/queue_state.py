@@ -1,5 +1,7 @@
 """A consumer's local state for one queue: the waiting events, their order, and the prefetch."""
 
+import os
+import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -7,7 +9,7 @@ from itertools import chain
 from typing import Final
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.failures import Failures
+from postroom.base.policy.failures import Failures, Origin
 from postroom.base.policy.unique import unique_key
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
@@ -61,7 +63,7 @@ class QueueState:
         self.outlasts = False
         self.arrived = False  # an event has arrived since the watchdog's last check
         self.tally = prefetch.Tally(time.monotonic())
-        self.failures = Failures()
+        self.failures = Failures(Origin(socket.gethostname(), os.getpid(), time.time()))
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self._had_long_limit = False  # an event has come with a long time limit of its own
         self._waiting_since = 0.0

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import REWOUND
 from postroom.base.policy.error_groups import raised
-from postroom.base.policy.failures import Fate
+from postroom.base.policy.failures import Failures, Fate
 from postroom.base.policy.verdict import Ack, Bury, Ending, FailureKind, Limits, Moment, Reschedule, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
@@ -207,6 +207,7 @@ class Settlement:
                 self._note_failure(delivery, failed.error.partition(":")[0], failed.error, "retried")
         elif failed.kind is FailureKind.EXPIRED:
             self._log.expired(delivery, failed.error)
+            self._failures_of(delivery).expired(time.monotonic(), h.name_of(delivery.message.headers))
         elif failed.kind is FailureKind.NEWER:
             self._queues[delivery.queue].failures.newer(time.monotonic())
             if isinstance(verdict, Reschedule):
@@ -532,16 +533,21 @@ class Settlement:
 
     def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         self._log.consumed([event.delivery for event in events], seconds)
-        self._queues[events[0].delivery.queue].failures.consumed(time.monotonic(), len(events))
+        self._failures_of(events[0].delivery).consumed(time.monotonic(), len(events))
 
     def _note_failure(
         self, delivery: Delivery, error: str, message: str = "", fate: Fate = "", step: str = ""
     ) -> None:
-        if step:
-            error += f" in step {step}"
         if its_name := h.name_of(delivery.message.headers):
             error += f" in {its_name}"
-        self._queues[delivery.queue].failures.failed(time.monotonic(), delivery.message.id, error, message, fate)
+        self._failures_of(delivery).failed(
+            time.monotonic(), delivery.message.id, error, message, fate, its_name, step
+        )
+
+    def _failures_of(self, delivery: Delivery) -> Failures:
+        """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""
+        failures = self._log.metrics.failures[delivery.queue] = self._queues[delivery.queue].failures
+        return failures
 
 
 def _fate(verdict: Verdict) -> Fate:

@@ -3,13 +3,23 @@
 import asyncio
 import socket
 import time
+from collections import Counter
 from collections.abc import Mapping
+from itertools import islice
 from typing import Final
 
 from msgspec import structs
 
 from postroom.base.policy.checks import long_after
-from postroom.base.policy.report import MAX_RUNNING, ExecutorReport, KeyShare, Running, WorkerReport, busiest
+from postroom.base.policy.report import (
+    MAX_RUNNING,
+    ExecutorReport,
+    KeyShare,
+    Occupant,
+    Running,
+    WorkerReport,
+    busiest,
+)
 from postroom.base.system import disks
 from postroom.base.wire.headers import name_of
 from postroom.core.executor.protocol import GetStacks
@@ -22,6 +32,7 @@ from .queue_state import QueueState
 from .watchdog import Watchdog
 
 MAX_STACKS: Final = 5  # in a report; the longest-running events get one
+MAX_OCCUPANTS: Final = 3
 MAX_PAYLOAD: Final = 160  # bytes of a running event's payload in a report
 MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
 STACK_AFTER: Final = 60.0  # seconds of run time after which an event's stack is reported at the latest
@@ -88,10 +99,7 @@ class Status:
     def reports(self) -> list[WorkerReport]:
         now = time.monotonic()
         running, processes = self._running(), self._memory.reports()
-        return [
-            self._report(queue, now, running.get(name, []), processes.get(name, []))
-            for name, queue in self._queues.items()
-        ]
+        return [self._report(queue, now, running, processes.get(name, [])) for name, queue in self._queues.items()]
 
     def _running(self) -> dict[str, list[Running]]:
         """Returns the running events by queue, including those in the quarantine and in executors with old code."""
@@ -117,10 +125,10 @@ class Status:
         return queue.throttling is None or queue.throttling.put_off == 0
 
     def _report(
-        self, queue: QueueState, now: float, running: list[Running], processes: list[ExecutorReport]
+        self, queue: QueueState, now: float, by_queue: Mapping[str, list[Running]], processes: list[ExecutorReport]
     ) -> WorkerReport:
         tally, slots = queue.tally, queue.slots
-        running = sorted(running, key=lambda its: -its.seconds)[:MAX_RUNNING]
+        running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
         limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
         if limited is not None and limited.at_once and limited.most is None:
@@ -141,7 +149,7 @@ class Status:
             stopping=self.stopping,
             executors=queue.executors,
             limited=limited,
-            failures=queue.failures.report(now),
+            failures=queue.failures.report(now, self.release),
             project=self._project,
             release=self.release,
             processes=processes,
@@ -150,7 +158,25 @@ class Status:
             disks=self._disks,
             payloads=self._payloads(queue, {its.event for its in running}),
             history=self._log.history_progress(),
+            occupants=[] if running else self._occupants(queue, by_queue),
+            orphans=len(queue.orphans),
+            commonest_name=self._commonest_name(queue, running),
         )
+
+    def _occupants(self, queue: QueueState, running: Mapping[str, list[Running]]) -> list[Occupant]:
+        """Returns the queues whose running events share threads, or an event loop, with this queue."""
+        pool = {executor.pid for executor in self._executors.all if queue.name in executor.queues}
+        found = []
+        for name, events in running.items():
+            competes = self._queues[name].declaration.kind.is_async == queue.declaration.kind.is_async
+            if competes and (in_pool := [each for each in events if each.executor in pool]):
+                longest = max(in_pool, key=lambda each: each.seconds)
+                found.append(Occupant(name, len(in_pool), structs.replace(longest, stack="", progress=None)))
+        return sorted(found, key=lambda each: (-each.events, -each.longest.seconds))[:MAX_OCCUPANTS]
+
+    def _commonest_name(self, queue: QueueState, running: list[Running]) -> KeyShare | None:
+        waiting = (name_of(event.delivery.message.headers) for event in islice(queue.waiting, MAX_RUNNING))
+        return busiest(Counter([*waiting, *(each.name for each in running)]))
 
     def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
         messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()

@@ -24,6 +24,7 @@ _PROBLEMS = {
     CheckState.PAUSED: "it is paused",
     CheckState.STOPPING: "its only consumer is stopping",
     CheckState.SLOW: "its worker has become slower",
+    CheckState.DROPPED: "its events expire before they run",
     CheckState.OFTEN_FAILING: "a high share of its attempts fails",
     CheckState.OLD_PAUSE: "it has been paused for a long time",
     CheckState.SCHEDULE_LATE: "the schedule is late",

@@ -9,9 +9,9 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.problem import Problem
+from postroom.base.problem import BACKLOGS, Problem
 
-from .alert_checker import CHECKER
+from .run_checks import ALL_CONSUMERS
 
 CONFIRM: Final = 3
 """The number of checks in a row that must find a problem, because a restart is no incident."""
@@ -29,8 +29,6 @@ RESOLVE: Final = 4
 """The number of checks in a row without a problem, after which it is resolved. It is multiplied by ``DAMPING`` each
 time that the problem returns, up to ``HOUR``."""
 DAMPING: Final = 5
-RESOLVE_UNSURE: Final = 30
-"""The same while something cannot be checked."""
 HOUR: Final = 120
 GROWTH: Final = 10
 MAX_ERRORS: Final = 50
@@ -47,11 +45,25 @@ NOT_WORKING: Final = (
     CheckState.NOT_CONSUMING,
     CheckState.NO_ANSWER,
     CheckState.NO_FIGURES,
+    CheckState.NO_QUEUE,
+    CheckState.STARTING,
+    CheckState.STOPPING,
     CheckState.STUCK,
     CheckState.PAUSED,
     CheckState.OLD_PAUSE,
 )
 """The states of a queue that hide its other problems, because no events are processed."""
+_OF_ATTEMPTS: Final = (CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN, CheckState.DROPPED)
+_OF_OUTBOXES: Final = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_TABLES)
+FOUND_IN: Final = {
+    "metrics": (*_OF_ATTEMPTS, CheckState.SLOW, CheckState.CUT_OFF),
+    "schedules": (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN),
+    "flows": (CheckState.FLOWS_WAITING,),
+    "delay queues": (CheckState.DELAYS_BLOCKED,),
+    "audit log": (CheckState.OLD_PAUSE,),
+    "outbox": (*_OF_OUTBOXES, CheckState.NO_DATABASE),
+}
+"""The states that are hidden while a source cannot be read. A source that is not listed hides all."""
 
 
 class Reason(enum.StrEnum):
@@ -130,16 +142,15 @@ def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: flo
             if (alert := _alert(incident, problem)) and (incident.told or not _is_recovering(problem, known)):
                 result.alerts.append(alert)
                 incident.undelivered = "" if incident.told else problem.sentence()
-    unsure = any(problem.level is Level.UNKNOWN for problem in problems)
     for key, before in known.items():
         if key in result.incidents:
             continue
         is_open = before.told or bool(before.undelivered)
-        missed = 0 if is_open and _is_hidden(before, problems) else before.missed + 1
+        missed = 0 if is_open and any(_hides(each, before) for each in problems) else before.missed + 1
         incident = structs.replace(before, seen=0, missed=missed)
         if is_open or (incident.returns and missed < HOUR):
             result.incidents[key] = incident
-        if is_open and missed >= max(min(RESOLVE * DAMPING**incident.returns, HOUR), unsure * RESOLVE_UNSURE):
+        if is_open and missed >= min(RESOLVE * DAMPING**incident.returns, HOUR):
             result.resolved[key] = incident
     return result
 
@@ -185,14 +196,22 @@ def _is_recovering(problem: Problem, known: Mapping[str, Incident]) -> bool:
     )
 
 
-def _is_hidden(incident: Incident, problems: Sequence[Problem]) -> bool:
-    """Returns whether a check could not have found the incident, because of another problem."""
-    for problem in problems:
-        if problem.subject == CHECKER and problem.state is CheckState.CANNOT_CHECK:
-            return True
-        if problem.state in NOTHING_KNOWN and incident.state not in NOTHING_KNOWN:
-            return True
-        hiding = (CheckState.NO_FIGURES,) if incident.state == CheckState.DEAD_LETTERS else NOT_WORKING
-        if problem.subject == incident.subject and problem.state in hiding:
-            return True
-    return False
+def _hides(problem: Problem, incident: Incident) -> bool:
+    """Returns whether a check could not have found the incident, because of this problem."""
+    if problem.state is CheckState.CANNOT_CHECK:
+        return problem.subject not in FOUND_IN or incident.state in FOUND_IN[problem.subject]
+    if problem.state in NOTHING_KNOWN:
+        return incident.state not in NOTHING_KNOWN
+    if problem.state is CheckState.NO_DATABASE:
+        return incident.state in (*_OF_OUTBOXES, CheckState.OPEN_TRANSACTION)
+    if problem.subject == ALL_CONSUMERS:
+        return incident.state not in (*NOTHING_KNOWN, *_OF_OUTBOXES, CheckState.DEAD_LETTERS)
+    if problem.subject != incident.subject:
+        return False
+    if incident.state == CheckState.DEAD_LETTERS:
+        return problem.state is CheckState.NO_FIGURES
+    if problem.state in (CheckState.FAILING, CheckState.SCHEDULE_BROKEN):
+        return incident.state in (*_OF_ATTEMPTS, *BACKLOGS, CheckState.STUCK, CheckState.SLOW)
+    if problem.state in BACKLOGS:
+        return incident.state == CheckState.SLOW
+    return problem.state in NOT_WORKING

@@ -6,7 +6,7 @@ from postroom.base.formatting import counted, with_name
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.base.policy.failures import always_failing
-from postroom.base.policy.report import Running, WorkerReport, backlog, stranger
+from postroom.base.policy.report import Occupant, Running, WorkerReport, backlog, main_occupant, stranger
 
 from .listing import REPORT_TIMEOUT
 
@@ -20,28 +20,32 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
     reports = [*seen.reports, *seen.stopping]
     running = checks.longest(reports)
     at_work = f"; {how_long(running)}" if running else ""
+    occupant = main_occupant(reports)
+    obstacle = f", because {occupied_by(occupant)}" if occupant else at_work
+    if orphans := sum(report.orphans for report in reports):
+        obstacle += f"; a disconnected consumer may still be running {counted(orphans, 'task')}"
+    show_running = f"postroom running {occupant.queue if occupant else queue}"
     match judgement.state:
         case CheckState.PAUSED:
             return f"it is paused, {waiting} waiting", f"postroom resume {queue}"
         case CheckState.NO_CONSUMERS:
             return f"nobody consumes it, {waiting} waiting", f"postroom process_queue --queue {queue}"
         case CheckState.DEAD_LETTERS:
-            return f"{counted(seen.dead, 'dead letter')}, {bounds.dead:,} allowed", f"postroom dead list {queue}"
+            limit_note = f", above the limit of {bounds.dead:,}" if bounds.dead else ""
+            return f"{counted(seen.dead, 'dead letter')}{limit_note}", f"postroom dead list {queue}"
         case CheckState.BACKLOG_BURST | CheckState.BACKLOG_STEADY:
             burst = judgement.state is CheckState.BACKLOG_BURST
             limit = (bounds.burst if burst else bounds.steady)[judgement.level is Level.CRITICAL]
             when = "in a burst" if burst else f"not emptied for {bounds.steady_after:,.0f} s"
             more = f"postroom process_queue --queue {queue}"
-            return f"{waiting} waiting need {seconds} to clear, above {limit:,.0f} s ({when})", more
+            return f"{waiting} waiting need about {seconds} to clear, above {limit:,.0f} s ({when})", more
         case CheckState.STUCK:
-            return f"{waiting} waiting, and no progress for {seconds}{at_work}", f"postroom running {queue}"
+            return f"{waiting} waiting, and no progress for {seconds}{obstacle}", show_running
         case CheckState.FAILING:
-            failures = always_failing([report.failures for report in seen.reports])
+            failures = always_failing(seen.failures)
             attempts = sum(failure.attempts for failure in failures)
             what = f"its worker fails with every event: the last {attempts} attempts failed"
-            buried = seen.dead and seen.delayed == 0
-            errors = f"postroom dead list {queue}" if buried else f"postroom peek {queue} --delayed"
-            return f"{what}, the latest with {failures[0].error}", errors
+            return f"{what}, the latest with {failures[0].error}", list_failures(queue, seen.dead, seen.delayed)
         case CheckState.NEEDS_NEWER_CODE:
             return "events wait for newer code than its workers have", f"postroom peek {queue} --delayed"
         case CheckState.NOT_CONSUMING:
@@ -60,14 +64,25 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
         case CheckState.STARTING if not seen.consumers:
             return f"{waiting} waiting, and its executor is starting", ""
         case CheckState.STARTING:
-            return f"{waiting} waiting, and none is finished yet, after {seconds}", ""
+            return f"{waiting} waiting, and none has ended yet, after {seconds}{obstacle}", show_running
         case CheckState.STOPPING:
             return "its consumer is stopping, and no other consumes it", f"postroom queues {queue}"
         case CheckState.LONG_RUNNING if running is not None:
             where = next(each.consumer for each in reports if running in each.running)
             return f"{how_long(running)}, in {where}", f"postroom running {queue}"
-    clear = f", clear in {seconds}" if judgement.seconds else ""
+    clear = f", clear in about {seconds}" if judgement.seconds else ""
     return f"{waiting} waiting{clear}, {counted(seen.consumers, 'consumer')}{at_work}", ""
+
+
+def list_failures(queue: str, dead: int, delayed: int | None) -> str:
+    """Returns the command that shows a queue's failed events: as retries, as dead letters or else in the history."""
+    if delayed != 0:
+        return f"postroom peek {queue} --delayed"
+    return f"postroom dead list {queue}" if dead else f"postroom search --queue {queue} --outcome failed"
+
+
+def occupied_by(occupant: Occupant) -> str:
+    return f"its pool is occupied by {counted(occupant.events)} of {occupant.queue}: {how_long(occupant.longest)}"
 
 
 def how_long(running: Running) -> str:

@@ -8,6 +8,7 @@ from msgspec import Struct, structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import longest
+from postroom.base.policy.failures import FailureReport
 from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -35,6 +36,12 @@ class ListedQueue(Struct):
     reports: list[WorkerReport] = []
     waiting_flows: int = 0
     asked: bool = False
+    former: list[FailureReport] = []  # the stored failures of earlier consumers, which the list of problems adds
+
+    @property
+    def failures(self) -> list[FailureReport]:
+        """The failures of its present and former consumers."""
+        return [*(report.failures for report in self.reports), *self.former]
 
     @property
     def figures_or_empty(self) -> Figures:

@@ -11,6 +11,8 @@ from .run_checks import BoundsOf, CheckResult, Measure
 
 FURTHER = {
     "queues": {
+        CheckState.FAILING,
+        CheckState.DROPPED,
         CheckState.OLD_PAUSE,
         CheckState.SLOW,
         CheckState.SCHEDULE_LATE,
@@ -18,6 +20,7 @@ FURTHER = {
         CheckState.FLOWS_WAITING,
     },
     "worker": {
+        CheckState.FAILING,
         CheckState.OLD_PAUSE,
         CheckState.SCHEDULE_BROKEN,
         CheckState.OFTEN_FAILING,
@@ -53,8 +56,12 @@ def _add_problems(outcome: CheckResult, found: list[Problem], further: set[Check
     """Adds to ``outcome`` the causes that ``found`` knows for its statuses, and the problems in the ``further``
     states. An added problem replaces its subject's OK status, and an old pause replaces the plain pause."""
     sentences = {(each.subject, each.state): each.sentence() for each in found}
-    added = [each for each in found if each.state in further]
+    # A status that says the same stays. One that lacks the failures of earlier consumers is replaced.
+    added = [
+        each for each in found if each.state in further and not any(_extends(each, it) for it in outcome.statuses)
+    ]
     replaced = {(each.subject, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}
+    replaced |= {(each.subject, each.state) for each in added}
     kept = []
     for each in outcome.statuses:
         key = each.subject, each.state
@@ -62,3 +69,7 @@ def _add_problems(outcome: CheckResult, found: list[Problem], further: set[Check
             kept.append(each)
             outcome.causes[each] = sentences.get(key, "").removeprefix(each.what).lstrip(",;: ")
     outcome.statuses = [*kept, *added]
+
+
+def _extends(problem: Problem, status: Problem) -> bool:
+    return problem.key == status.key and problem.what.startswith(status.what)

@@ -11,6 +11,7 @@ from msgspec import Struct, structs
 from postroom.base.formatting import counted
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.base.policy.report import main_occupant
 from postroom.base.problem import Problem
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -145,14 +146,28 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
     at_work = [each for each in state.reports if not each.stopping]
     stopping = [each for each in state.reports if each.stopping]
     figures = state.figures
-    seen = Seen(figures.ready, figures.consumers, figures.dead, figures.paused, at_work, stopping, figures.delayed)
+    seen = Seen(
+        figures.ready,
+        figures.consumers,
+        figures.dead,
+        figures.paused,
+        at_work,
+        stopping,
+        figures.delayed,
+        figures.oldest,
+        state.former,
+    )
     first, *others = (judge(seen, bounds) for judge in judges)
     statuses = []
     for each in (first, *(other for other in others if other.level)):
         what, command = describe(state.queue, seen, each, bounds)
         if state.waiting_flows and each is first:
             what += f"; {counted(state.waiting_flows, 'waiting flow')}"
-        statuses.append(Problem(each.level, each.state, state.queue, what, command if each.level else ""))
+        occupant = main_occupant(state.reports) if each.state in (CheckState.STUCK, CheckState.STARTING) else None
+        common = (("occupied_by", occupant.queue),) if occupant else ()
+        statuses.append(
+            Problem(each.level, each.state, state.queue, what, command if each.level else "", common=common)
+        )
     return statuses
 
 
@@ -180,9 +195,14 @@ def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -
 
 
 def declared_bounds(queue: str) -> Bounds:
-    """Returns the thresholds that a queue's worker declares, or the default ones."""
-    assignment = registry.assignments().get(queue)
-    return Bounds() if assignment is None else Bounds(assignment.options.burst, assignment.options.steady)
+    """Returns the thresholds that a queue's worker declares, or the default ones. A dedicated queue may scale to
+    zero, unless its consumer has a schedule to publish."""
+    assignments = registry.assignments()
+    if (assignment := assignments.get(queue)) is None:
+        return Bounds()
+    owner = next((each for each in assignments.values() if queue in each.companions), assignment)
+    scales_to_zero = owner.options.dedicated and owner.schedule is None
+    return Bounds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)
 
 
 def check_outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:

@@ -25,7 +25,7 @@ from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, QueueListing
 from postroom.operate.health.problems import ProblemFinder
-from postroom.operate.health.problems.queues import failing_often
+from postroom.operate.health.problems.failures import failing_often
 from testbed.waiting import PATIENCE
 from tests.base.policy.test_checks import told
 
@@ -93,7 +93,7 @@ def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broke
 def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, PATIENCE)
     (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0)
-    assert backlog.what.endswith("more events arrive (132/min) than its consumers finish (12/min)")
+    assert backlog.what.endswith("(an estimated 132/min on average) than its consumers finish (12/min)")
 
 
 @pytest.mark.parametrize(("delayed", "command"), [(0, "postroom dead list q"), (3, "postroom peek q --delayed")])
@@ -141,3 +141,23 @@ def test_a_queue_without_a_worker_is_a_problem_only_if_it_is_abandoned(
     listed = QueueListing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
     states = [each.state for each in ProblemFinder(broker).of_queues(listed)]
     assert states == ([CheckState.NO_CONSUMERS] if is_problem else [])
+
+
+@pytest.mark.parametrize(
+    ("options", "waited", "is_problem"),
+    [
+        ({"dedicated": True}, None, False),
+        ({"dedicated": True}, 10.0, False),
+        ({"dedicated": True}, 90.0, True),
+        ({"dedicated": True, "every": "1h"}, None, True),
+        ({}, None, True),
+    ],
+    ids=str,
+)
+def test_only_an_idle_dedicated_queue_needs_no_consumer(
+    broker: Broker, options: dict[str, Any], waited: float | None, is_problem: bool
+) -> None:
+    assign_queue("q", **options)(lambda _: None)
+    figures = Figures(ready=int(bool(waited)), in_hand=0, delayed=0, dead=0, consumers=0, oldest=waited, paused=False)
+    problems = ProblemFinder(broker).of_queues(QueueListing([ListedQueue("q", figures, asked=True)], 0))
+    assert [each.state for each in problems] == ([CheckState.NO_CONSUMERS] if is_problem else [])

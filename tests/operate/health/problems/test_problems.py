@@ -69,7 +69,7 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(project: Pr
         eventually(lambda: project.look(project.invites).dead == 4, consumer)
         said = check(project, "problems", project.invites).out
         assert "its worker fails with every event" in said
-        assert "4 dead letters, 0 allowed, with 2 different errors, 3 times the same" in said
+        assert "4 dead letters, with 2 different errors, one of them 3 times" in said
         assert "most frequent error: KeyError: … [dead-letters]" in said
         project.ok("dead", "drop", project.invites, "--all", "--yes")
         eventually(lambda: check(project, "problems", project.invites).status == 0, consumer)

@@ -19,7 +19,7 @@ from postroom.operate.health import run_checks
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
 from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue
 
-from . import flows, queues, schedules
+from . import failures, flows, queues, schedules
 from .letters import Letters
 from .past import Past
 from .surroundings import of_surroundings
@@ -90,6 +90,8 @@ class ProblemFinder:
             found.append(Problem(Level.CRITICAL, CheckState.NO_ANSWER, subject, listed.silenced, "postroom doctor"))
         with _reading("metrics", found):
             self._metrics.get(self._past.update)
+            for queue, state in states.items():
+                states[queue] = failures.with_stored_failures(state, self._broker, self._past)
         with _reading("schedules", found):
             found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
         with _reading("flows", found):
@@ -103,6 +105,7 @@ class ProblemFinder:
             if state.queue not in states:
                 found += queues.without_worker(state)
         self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
+        found = [self._with_culprits(each, states.get(each.subject)) for each in found]
         return [*found, *queues.growing_memory(list(states.values()))]
 
     def not_checked(self, *, all_queues: bool = True) -> str:
@@ -138,6 +141,11 @@ class ProblemFinder:
             states |= {state.queue: state for state in asked if state.reports}
         return states
 
+    def _with_culprits(self, problem: Problem, state: ListedQueue | None) -> Problem:
+        if state is None or problem.state not in failures.OF_FAILURES:
+            return problem
+        return failures.with_culprits(problem, state, self._past.minutes(state.queue))
+
     def _of_queue(
         self, state: ListedQueue, silenced: bool, pause: AuditEntry | None, others: Sequence[Problem]
     ) -> list[Problem]:
@@ -158,10 +166,10 @@ class ProblemFinder:
                 found.append(problem)
         kinds = {problem.state for problem in checked}
         if CheckState.FAILING not in kinds and not is_broken:
-            found += queues.failing_often(state)
+            found += failures.failing_often(state)
         if kinds.isdisjoint(BACKLOGS):
             found += queues.slow(state, minutes)
-        return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
+        return [*found, *failures.expiring(state), *queues.cut_off(state, self._past.cut_offs(queue))]
 
 
 def _is_paused(state: ListedQueue) -> bool:

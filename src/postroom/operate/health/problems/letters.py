@@ -62,9 +62,9 @@ class Letters:
             names = ", ".join(f"{number:,} of {safe(name)}" for name, number in summary.names.most_common(MAX_NAMES))
             what += f" ({names}{' …' if len(summary.names) > MAX_NAMES else ''})"
         if len(summary.errors) > 1:
-            what += (
-                f", with {len(summary.errors):,} different errors, {max(summary.errors.values()):,} times the same"
-            )
+            what += f", with {len(summary.errors):,} different errors"
+            if (most := max(summary.errors.values())) > 1:
+                what += f", one of them {most:,} times"
         return with_errors(structs.replace(problem, what=what, since=summary.first), summary.errors)
 
     def keep_only(self, queues: set[str]) -> None:

@@ -2,16 +2,19 @@
 
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
 
 from postroom.base.policy.backlog import Minute
 from postroom.base.policy.cut_offs import CutOff
+from postroom.base.policy.failures import FailureReport, Origin, last_success, remainder
 from postroom.base.system.threads import on_new_loop
 from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.stream_range import read_to
+from postroom.core.consumer.metrics import APPEND_INTERVAL
 from postroom.core.consumer.metrics_records import METRICS, Outcomes
 
 PERIOD: Final = 8 * 3600.0
@@ -26,6 +29,7 @@ class _Record(Struct):
     queues: dict[str, Outcomes]
     release: str = ""
     cut_off: list[CutOff] = []
+    failures: dict[str, FailureReport] = {}
 
 
 class Past:
@@ -35,6 +39,8 @@ class Past:
         self._broker = broker
         self._minutes: defaultdict[str, dict[float, Minute]] = defaultdict(dict)
         self._cut_offs: set[CutOff] = set()
+        self._failures: defaultdict[str, dict[Origin, tuple[float, FailureReport]]] = defaultdict(dict)
+        self._succeeded: defaultdict[str, float] = defaultdict(float)  # the Unix time of each queue's latest success
         self._offset: int | None = None  # of the latest entry that was read
 
     def minutes(self, queue: str) -> list[Minute]:
@@ -43,6 +49,21 @@ class Past:
 
     def cut_offs(self, queue: str) -> list[CutOff]:
         return [each for each in self._cut_offs if each.queue == queue]
+
+    def failures(self, queue: str, live: Sequence[FailureReport]) -> list[FailureReport]:
+        """Returns what still holds of the failures that consumers other than the ``live`` ones have stored."""
+        now, found = time.time(), []
+        succeeded = min(now - self._succeeded[queue], last_success(live))
+        for origin, (at, stored) in self._failures[queue].items():
+            if all(each.origin != origin for each in live):
+                recorded = sum(minute.consumed for minute in self._minutes[queue].values() if minute.began > at)
+                reported = sum(each.recent.consumed for each in live if last_success([each]) < now - at)
+                found.append(remainder(stored, max(0.0, now - at), succeeded, max(recorded, reported)))
+        return [each for each in found if not each.is_clean]
+
+    def recorded_until(self, queue: str) -> float:
+        """Returns the Unix time of the latest that is known about the queue's successes and failures, or 0."""
+        return max([self._succeeded[queue], *(at for at, _ in self._failures[queue].values())])
 
     def update(self) -> None:
         """Reads the new entries of the stream, and discards what is older than ``PERIOD``. Raises BrokerError."""
@@ -53,6 +74,8 @@ class Past:
                 self._minutes.clear()
             on_new_loop(lambda: self._read_to(newest.offset), "postroom-problems")
         self._cut_offs = {each for each in self._cut_offs if each.at > begin}
+        for queue, stored in self._failures.items():
+            self._failures[queue] = {origin: its for origin, its in stored.items() if its[0] > begin}
         for minutes in self._minutes.values():
             for old in [began for began in minutes if began < begin]:
                 del minutes[old]
@@ -70,11 +93,19 @@ class Past:
         if (record := entry.decode(_Record)) is None:
             return
         self._cut_offs.update(record.cut_off)
+        at = record.at + APPEND_INTERVAL  # when the consumer made the record
+        for queue, report in record.failures.items():
+            self._succeeded[queue] = max(self._succeeded[queue], at - last_success([report]))
+            if not report.is_clean:
+                self._failures[queue][report.origin] = at, report
         began = record.at // 60 * 60
         for queue, outcomes in record.queues.items():
             if outcomes.consumed:
                 minute = self._minutes[queue].setdefault(began, Minute(began))
                 minute.consumed += outcomes.consumed
+                minute.failed += outcomes.failed + outcomes.buried
                 minute.seconds += outcomes.seconds
                 minute.consumers.add((record.host, record.pid))
                 minute.release = record.release
+                if queue not in record.failures:  # from release 92c4fb24 or earlier
+                    self._succeeded[queue] = max(self._succeeded[queue], record.at)

@@ -10,24 +10,39 @@ from msgspec import structs
 
 from postroom.base.formatting import clipped, counted, per_second, span, with_name
 from postroom.base.policy import checks, cut_offs
-from postroom.base.policy.backlog import Minute, Slowdown, causes, much_slower
+from postroom.base.policy.backlog import FLOOD, MIN_FLOOD, Causes, Minute, Slowdown, causes, much_slower
 from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
 from postroom.base.policy.delays import is_old_pause
-from postroom.base.policy.failures import often_failing, together
-from postroom.base.policy.report import ExecutorReport, KeyShare, WorkerReport, backlog, busiest, pooled
+from postroom.base.policy.failures import together
+from postroom.base.policy.report import (
+    ExecutorReport,
+    KeyShare,
+    WorkerReport,
+    backlog,
+    busiest,
+    main_occupant,
+    pooled,
+)
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.attempt import values_of
 from postroom.core.queues import registry
 from postroom.operate.events import AuditEntry
+from postroom.operate.health.check_texts import occupied_by
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.run_checks import WITHOUT_WORKER_REMEDY, is_abandoned, judged, level_without_worker
 
 KEY_SAMPLE: Final = 200
-"""The number of ready events whose keys are counted."""
+"""The number of ready events whose keys and names are counted."""
+MAX_BURST: Final = 2000
+"""The number of ready events up to which all are read, to see whether further ones still arrive."""
+BURST_OVER: Final = 10.0
+"""The least seconds without a new event after which a burst counts as over."""
 
 
 def of_checks(state: ListedQueue, bounds: Bounds, silenced: bool) -> list[Problem]:
@@ -41,7 +56,7 @@ def of_checks(state: ListedQueue, bounds: Bounds, silenced: bool) -> list[Proble
     letters = [each for each in found if each.state is CheckState.DEAD_LETTERS]
     others = [each for each in found if each not in letters]
     others.sort(key=lambda each: (-SEVERITY.index(each.level), not each.alerts))
-    errors = together([report.failures for report in state.reports]).errors
+    errors = together(state.failures).errors
     with_error = CheckState.FAILING, CheckState.DEAD_LETTERS
     return [with_errors(each, errors) if each.state in with_error else each for each in (*others[:1], *letters)]
 
@@ -61,18 +76,6 @@ def without_worker(state: ListedQueue) -> Iterator[Problem]:
         if problem.state is CheckState.NO_CONSUMERS:
             what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
             yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)
-
-
-def failing_often(state: ListedQueue) -> Iterator[Problem]:
-    recent = together([report.failures for report in state.reports])
-    if often_failing(recent):
-        attempts, queue = recent.consumed + recent.failed, state.queue
-        what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
-        what += f": {recent.failed:,} of {attempts:,} in the last {span(recent.seconds)}"
-        buried = state.figures and state.figures.dead and state.figures.delayed == 0
-        command = f"postroom dead list {queue}" if buried else f"postroom peek {queue} --delayed"
-        problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
-        yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
 
 
 def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -> Problem:
@@ -97,9 +100,12 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     reports = [report for report in state.reports if not report.stopping]
     keys = [report.busiest for report in reports if report.busiest]
     fields = [path for queue in registry.queues() if queue.name == state.queue for path in queue.search_by]
-    if (keys or fields) and broker.shows_events:  # elsewhere, looking at events counts as delivering them
+    names = [report.commonest_name for report in reports]
+    if broker.shows_events:  # elsewhere, looking at events counts as delivering them
+        sample = broker.peek(state.queue, KEY_SAMPLE)
+        names = [busiest(Counter(h.name_of(each.headers) for each in sample))] if sample else names
         keys = [report.busiest for report in reports if report.busiest and report.limited]  # with postponed events
-        keys += filter(None, _busiest(broker.peek(state.queue, KEY_SAMPLE), fields))
+        keys += filter(None, _busiest(sample, fields))
     found = causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
     because, private = [], ""
     if found.flood:
@@ -111,18 +117,57 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
         because.append(_slower(found.slowdown))
     if found.usual_consumers:
         because.append(f"it has fewer consumers, {len(reports)} instead of {found.usual_consumers}")
-    if found.usual_rate is not None:
-        arriving, usual = _rates(found.arriving, found.usual_rate)
-        because.append(f"more events than usual arrive, {arriving} instead of {usual}")
-    if not because:
-        who = "its limits allow" if any(report.limited for report in reports) else "its consumers finish"
-        arriving, finishing = _rates(found.arriving, found.finishing)
-        because.append(f"more events arrive ({arriving}) than {who} ({finishing})")
-    what = f"{problem.what}, because {', and '.join(because)}"
     command = f"postroom running {state.queue}" if found.slowdown else problem.remedy
+    common = dict(_release_of(found.slowdown))
+    if (occupant := main_occupant(reports)) and not any(report.limited for report in reports):
+        because.append(occupied_by(occupant))
+        command, common["occupied_by"] = f"postroom running {occupant.queue}", occupant.queue
+    if found.usual_rate is not None or not because:
+        because.append(_past_burst(broker, state) or _arrivals(found, reports))
+    what = f"{problem.what}, because {', and '.join(because)}"
+    name = max(filter(None, names), key=lambda each: each.events, default=None)
+    if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD * name.total):
+        what += f"; {name.events:,} of the next {name.total:,} events are {safe(name.key)}"
+        common["name"] = name.key
     if found.flood:
         command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
-    return structs.replace(problem, what=what, remedy=command, since=found.since, private=private)
+    return structs.replace(
+        problem, what=what, remedy=command, since=found.since, private=private, common=tuple(common.items())
+    )
+
+
+def _past_burst(broker: Broker, state: ListedQueue) -> str:
+    """Describes the burst in which the waiting events were published. Returns an empty string if it may not be over,
+    or if they cannot all be read."""
+    if not broker.shows_events or state.put_off or state.figures_or_empty.ready > MAX_BURST:
+        return ""
+    now, ages = time.time(), list[float]()
+
+    def is_new(event: Browsed) -> bool:
+        ages.append(now - event.message.published)
+        return ages[-1] < BURST_OVER
+
+    broker.browse(state.queue, EventState.READY, is_new)
+    if not ages:
+        return ""
+    quiet, lasted = min(ages), max(ages) - min(ages)
+    if quiet < max(BURST_OVER, 10 * lasted / len(ages)):  # a pause of a few usual intervals means nothing
+        return ""
+    return f"they were published in a burst of {span(max(lasted, 1.0))}, which ended {span(quiet)} ago"
+
+
+def _arrivals(found: Causes, reports: Sequence[WorkerReport]) -> str:
+    period = f"in the last {span(time.time() - found.since)}"
+    if found.usual_rate is not None:
+        arriving, usual = _rates(found.arriving, found.usual_rate)
+        return f"more events than usual have arrived {period}, an estimated {arriving} on average instead of {usual}"
+    who = "its limits allow" if any(report.limited for report in reports) else "its consumers finish"
+    arriving, finishing = _rates(found.arriving, found.finishing)
+    return f"more events have arrived {period} (an estimated {arriving} on average) than {who} ({finishing})"
+
+
+def _release_of(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
+    return (("release", slowdown.release),) if slowdown and slowdown.release else ()
 
 
 def _busiest(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeyShare | None]:
@@ -144,7 +189,16 @@ def slow(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
     queue = state.queue
     if found := much_slower(minutes, pooled(state.reports)[0], time.time()):
         command = f"postroom running {queue}"
-        yield Problem(Level.WARNING, CheckState.SLOW, queue, _slower(found), command, queue, since=found.since)
+        yield Problem(
+            Level.WARNING,
+            CheckState.SLOW,
+            queue,
+            _slower(found),
+            command,
+            queue,
+            since=found.since,
+            common=_release_of(found),
+        )
 
 
 def _slower(found: Slowdown) -> str:

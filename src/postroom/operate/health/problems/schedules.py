@@ -73,7 +73,7 @@ def late_or_broken(schedules: Schedules, states: Mapping[str, ListedQueue]) -> I
 
 
 def _in_code(state: ListedQueue, schedule: str, schedules: Schedules) -> Iterator[Problem]:
-    queue, reports = state.queue, [report.failures for report in state.reports]
+    queue, reports = state.queue, state.failures
     failures = [
         each for each in since_success(reports) if each.fate != "buried" or (state.figures and state.figures.dead)
     ]

@@ -1,0 +1,68 @@
+"""Finds what a queue's failures have in common."""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from .backlog import Minute
+from .failures import MIN_EVENTS, OFTEN, FailureReport, together
+
+MOST: Final = 0.7
+"""The share of the failures from which they count as having something in common."""
+CONTRAST: Final = 4.0
+"""The factor by which attempts must fail more often in one place than elsewhere."""
+
+_PLACES: Final[dict[str, Callable[[FailureReport], str]]] = {
+    "release": lambda report: report.release,
+    "host": lambda report: report.origin.host,
+    "consumer": lambda report: f"{report.origin.host}:{report.origin.pid}" if report.origin.pid else "",
+}
+
+
+def in_common(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> dict[str, str]:
+    """Returns the ``name``, ``step``, ``release``, ``host`` or ``consumer`` that most recent failures share. The last
+    three are named only if attempts succeed elsewhere, or did under the previous release in ``minutes``."""
+    recent = together(reports)
+    places = {kind: _worst_place(reports, place_of) for kind, place_of in _PLACES.items()}
+    if places["release"] or places["host"]:
+        del places["consumer"]
+    elif not places["consumer"]:
+        places["release"] = _new_release(reports, minutes)
+    found = {"name": dominant(recent.names), "step": dominant(recent.steps), **places}
+    return {kind: value for kind, value in found.items() if value}
+
+
+def dominant(counts: Mapping[str, int]) -> str:
+    """Returns the key that has at least the share ``MOST`` of the total, or an empty string."""
+    least = MOST * sum(counts.values())
+    return next((key for key, count in counts.items() if count and count >= least), "")
+
+
+def _worst_place(reports: Sequence[FailureReport], place_of: Callable[[FailureReport], str]) -> str:
+    failed: defaultdict[str, int] = defaultdict(int)
+    attempts: Counter[str] = Counter()
+    for report in reports:
+        failed[place_of(report)] += report.recent.failed
+        attempts[place_of(report)] += report.recent.failed + report.recent.consumed
+    place = dominant(failed)
+    if not place:
+        return ""
+    expected_elsewhere = (attempts.total() - attempts[place]) * failed[place] / attempts[place]
+    failed_elsewhere = sum(failed.values()) - failed[place]
+    return place if expected_elsewhere >= max(MIN_EVENTS, CONTRAST * failed_elsewhere) else ""
+
+
+def _new_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> str:
+    """Returns the release of all failures, if the queue was healthy before it and has not been since."""
+    releases = {report.release for report in reports if report.recent.failed or report.latest}
+    if len(releases) != 1:
+        return ""
+    (release,) = releases
+    before = [minute for minute in minutes if minute.release != release]
+    # The minute of the deploy also has the successes of the previous release.
+    since = [minute for minute in minutes if minute.release == release][1:]
+    return release if before and _is_healthy(before[-1]) and not any(map(_is_healthy, since)) else ""
+
+
+def _is_healthy(minute: Minute) -> bool:
+    return CONTRAST * minute.failed < OFTEN * (minute.consumed + minute.failed)

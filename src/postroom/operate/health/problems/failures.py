@@ -1,0 +1,104 @@
+"""Finds the problems of events that fail or expire, and names what they have in common."""
+
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec import structs
+
+from postroom.base.formatting import counted, span
+from postroom.base.policy.backlog import Minute
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.culprits import dominant, in_common
+from postroom.base.policy.failures import (
+    MANY,
+    Failure,
+    FailureReport,
+    often_failing,
+    since_success,
+    still_expiring,
+    together,
+)
+from postroom.base.problem import Problem, with_errors
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
+from postroom.brokers.base import Broker
+from postroom.operate.health.check_texts import list_failures
+from postroom.operate.health.listing import ListedQueue
+
+from .past import Past
+
+RETRY_SAMPLE: Final = 50
+"""The number of delayed events among which retries are looked for."""
+
+OF_FAILURES: Final = frozenset({CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN})
+
+_PHRASES: Final = {
+    "name": "in the job {}",
+    "step": "in the step {}",
+    "release": "under release {}",
+    "host": "on the host {}",
+    "consumer": "in the consumer {}",
+}
+
+
+def with_stored_failures(state: ListedQueue, broker: Broker, past: Past) -> ListedQueue:
+    """Returns the queue's state with the failures of consumers that no longer answer. Raises BrokerError."""
+    state = structs.replace(state, former=past.failures(state.queue, [each.failures for each in state.reports]))
+    has_succeeded = any(report.failures.consumed is not None for report in state.reports)
+    if has_succeeded or len(since_success(state.failures)) >= MANY:
+        return state
+    if not (broker.shows_events and state.figures and state.figures.delayed):
+        return state
+    unrecorded = sorted(_unrecorded(state, broker, past.recorded_until(state.queue)), key=lambda each: -each.seconds)
+    return structs.replace(state, former=[*state.former, FailureReport(latest=unrecorded[-MANY:])])
+
+
+def _unrecorded(state: ListedQueue, broker: Broker, recorded_until: float) -> Iterator[Failure]:
+    """Yields the failures that only their waiting retries show, because the consumer was killed before it had stored
+    them."""
+    now, known = time.time(), {each.event for report in state.failures for each in report.latest}
+    started = now - min((report.up for report in state.reports), default=0.0)
+    for _, event in broker.peek_delayed(state.queue, RETRY_SAMPLE):
+        failed = h.moment(event.headers, h.FIRST_FAILED) or 0.0
+        exception = re.match(r"(\w+\.)*[A-Z]\w*(?=: |$)", h.text(event.headers, h.LAST_ERROR))
+        if exception and recorded_until < failed < started and event.id not in known:
+            yield Failure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception[0], "retried")
+
+
+def failing_often(state: ListedQueue) -> Iterator[Problem]:
+    recent = together(state.failures)
+    if often_failing(recent):
+        attempts, queue = recent.consumed + recent.failed, state.queue
+        what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
+        what += f": {recent.failed:,} of {attempts:,} in the last {span(recent.seconds)}"
+        command = list_failures(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
+        problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
+        yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
+
+
+def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
+    """Returns a problem of failing attempts with what they have in common."""
+    common = in_common(state.failures, minutes)
+    if common.get("name") == state.queue:
+        del common["name"]
+    if not common:
+        return problem
+    where = ", ".join(_PHRASES[kind].format(safe(value)) for kind, value in common.items())
+    what = f"{problem.what}; the failures are concentrated {where}"
+    return structs.replace(problem, what=what, common=tuple(common.items()))
+
+
+def expiring(state: ListedQueue) -> Iterator[Problem]:
+    found = still_expiring(state.failures)
+    if not found:
+        return
+    names: Counter[str] = sum((Counter(each.names) for each in found), Counter())
+    queue, name, count = state.queue, dominant(names), names.total()
+    what = f"{counted(count)} expired without having run, the latest {span(min(each.quiet for each in found))} ago"
+    if name and name != queue:
+        what += f" ({names[name]:,} of {safe(name)})"
+    command, common = f"postroom search --queue {queue} --outcome dropped", (("name", name),) if name else ()
+    yield Problem(Level.WARNING, CheckState.DROPPED, queue, what, command, queue, count=count, common=common)

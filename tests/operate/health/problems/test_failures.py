@@ -1,0 +1,65 @@
+"""Problems outlive their consumers and name their culprits, on the simulated machine."""
+
+import time
+
+from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.problem import Problem
+from postroom.base.wire import headers as h
+from postroom.operate.health.listing import list_queues_in_broker
+from postroom.operate.health.problems import ProblemFinder
+from tests.core.consumer.simulated import SimulatedStage
+
+
+def problems(stage: SimulatedStage, queue: str = "plain") -> dict[CheckState, Problem]:
+    finder = ProblemFinder(stage.broker, lambda _: Bounds(stuck=5.0, dead=1000))
+    return {each.state: each for each in finder.of_queues(list_queues_in_broker(stage.broker, [queue]))}
+
+
+def test_failures_outlive_their_consumer_until_an_event_succeeds(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--queue", "plain")
+    simulated.publish("plain", *[{"do": "fail", "text": "secret"}] * 3, headers={h.NAME: "charge"})
+    simulated.until(lambda: len(simulated.dead("plain")) == 3)
+    simulated.stop(consumer)
+    assert b"secret" not in simulated.broker.newest("metrics.stream").message.body
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(10)
+    assert problems(simulated)[CheckState.FAILING].common == (("name", "charge"),)
+    simulated.publish("plain", {})
+    simulated.until(lambda: not problems(simulated))
+    simulated.stop(consumer)
+    assert list(problems(simulated)) == [CheckState.NO_CONSUMERS]
+
+
+def test_expired_events_are_a_problem_until_one_succeeds(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--queue", "plain")
+    simulated.publish("plain", {}, {}, headers={h.DEADLINE: time.time() - 1})
+    simulated.publish("plain", {"do": "drop"})
+    simulated.until(lambda: simulated.empty("plain"))
+    assert problems(simulated)[CheckState.DROPPED].count == 2
+    simulated.stop(consumer)
+    time.sleep(600)
+    assert problems(simulated)[CheckState.DROPPED].count == 2
+    simulated.consumer("--queue", "plain")
+    simulated.publish("plain", {})
+    simulated.until(lambda: not problems(simulated))
+
+
+def test_a_stuck_queue_names_what_occupies_its_pool(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "plain", "--queue", "threads", "--processes", "1", "--threads", "2")
+    simulated.publish("threads", {"do": "sleep"}, {"do": "sleep"})
+    simulated.until(lambda: len(simulated.ns("begin")) == 2)
+    simulated.publish("plain", *[{}] * 30)
+    time.sleep(15)
+    stuck = problems(simulated)[CheckState.STUCK]
+    assert "its pool is occupied by 2 events of threads" in stuck.what
+    assert (stuck.common, stuck.remedy) == ((("occupied_by", "threads"),), "postroom running threads")
+
+
+def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "plain")
+    simulated.publish("plain", *[{"do": "wait", "seconds": 1}] * 300, headers={h.NAME: "import_row"})
+    time.sleep(20)
+    what = problems(simulated)[CheckState.BACKLOG_BURST].what
+    assert what.endswith("which ended 20 s ago; 200 of the next 200 events are import_row")
+    simulated.publish("plain", {})
+    assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what

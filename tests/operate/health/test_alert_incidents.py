@@ -1,0 +1,25 @@
+"""An incident is resolved only by checks that could have found it."""
+
+import pytest
+
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
+from postroom.operate.health.alert_incidents import HOUR, Incident, compare
+
+
+@pytest.mark.parametrize(
+    ("incident", "state", "subject", "is_resolved"),
+    [
+        ("failing", "cannot-check", "metrics", False),
+        ("failing", "cannot-check", "flows", True),
+        ("failing", "no-answer", "all consumers", False),
+        ("failing", "no-figures", "another", True),
+        ("stuck", "starting", "q", False),
+        ("often-failing", "failing", "q", False),
+        ("outbox-late", "no-database", "outbox of default", False),
+    ],
+)
+def test_resolution(incident: str, state: str, subject: str, is_resolved: bool) -> None:
+    known = {"key": Incident("q", incident, "", 0.0, missed=HOUR, told=True)}
+    found = compare(known, [Problem(Level.UNKNOWN, CheckState(state), subject, "")], 0.0)
+    assert bool(found.resolved) is is_resolved
