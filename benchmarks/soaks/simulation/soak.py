@@ -24,6 +24,7 @@ from benchmarks.soaks.chaos.play import play
 from testbed.simulation.kernel import BOOT
 from testbed.simulation.machine import Machine, SimulationError, simulate
 
+from . import diagnosis
 from .faults import FAULTS
 from .plan import draw
 from .stage import SimulatedStage
@@ -79,6 +80,9 @@ def play_round(plan: Plan) -> Outcome:
     folder = Path(tempfile.mkdtemp(prefix=f"postroom-simulation-{plan.seed}-"))
     try:
         outcome = simulate(partial(_play, plan, folder), plan.seed)
+        if wrong := simulate(partial(diagnosis.first_violation, plan.seed, folder), plan.seed):
+            outcome.broken.append(diagnosis.RULE)
+            outcome.report += f"\nFAILED: {diagnosis.RULE}: {wrong}\n  repeat: {report.command(plan)}"
     except SimulationError as error:
         return Outcome(["not played"], f"FAILED: {error}\n  repeat: {report.command(plan)}\n  history: {folder}")
     if not outcome.broken:
