@@ -65,6 +65,13 @@ def test_a_consumer_that_stops_leaves_the_outcome_for_a_later_one(simulated):
     assert (simulated.ns("callback"), simulated.ns("errback"), simulated.dead(QUEUE)) == (["a"], [], [])
 
 
+def test_the_consumer_that_holds_it_is_not_shown_as_idle(simulated):
+    orphan(simulated, Tasks(simulated), do="wait", seconds=1000)
+    command = simulated.start("-m", "postroom", "running", QUEUE)
+    assert command.wait(30) == 0
+    assert "holds 1 task that a disconnected consumer may still be running" in simulated.log(command)
+
+
 def test_it_is_lost_when_the_reports_end(simulated):
     tasks = Tasks(simulated)
     first = orphan(simulated, tasks, do="wait", seconds=1000)

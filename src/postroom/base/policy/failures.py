@@ -166,7 +166,7 @@ class Failures:
             consumed=total.consumed,
             failed=total.failed,
             events=len({each.event for each in failures}),
-            errors=_most_frequent([Counter(signature(each.error) for each in failures)]),
+            errors=_most_frequent([Counter(signature(each.error, each.step) for each in failures)]),
             quiet=now - self._errors[-1].at if self._errors else FORGET_AFTER,
             streak=self._streak,
             names=_most_frequent([Counter(each.name for each in failures)]),

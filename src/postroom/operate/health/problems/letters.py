@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct, field, structs
 
 from postroom.base.formatting import first_line
+from postroom.base.policy.culprits import dominant
 from postroom.base.policy.error_groups import signature
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
@@ -33,10 +34,13 @@ class _Summary(Struct):
     took: float = 0.0
     errors: Counter[str] = field(default_factory=Counter)
     names: Counter[str] = field(default_factory=Counter)
+    steps: Counter[str] = field(default_factory=Counter)
     first: float | None = None
 
     def add(self, letter: Message) -> SweepAction:
-        self.errors[signature(h.text(letter.headers, h.REASON))] += 1
+        step = h.step_of(letter.headers)
+        self.errors[signature(h.text(letter.headers, h.REASON), step)] += 1
+        self.steps[step] += 1
         if name := h.name_of(letter.headers):
             self.names[name] += 1
         self.first = self.first or h.moment(letter.headers, h.DIED)
@@ -65,7 +69,10 @@ class Letters:
             what += f", with {len(summary.errors):,} different errors"
             if (most := max(summary.errors.values())) > 1:
                 what += f", one of them {most:,} times"
-        return with_errors(structs.replace(problem, what=what, since=summary.first), summary.errors)
+        unnamed = summary.errors.total() - summary.names.total()
+        shared = ("name", dominant({**summary.names, "": unnamed})), ("step", dominant(summary.steps))
+        common = tuple((kind, value) for kind, value in shared if value)
+        return with_errors(structs.replace(problem, what=what, since=summary.first, common=common), summary.errors)
 
     def keep_only(self, queues: set[str]) -> None:
         """Drops the cached summaries of dead letters, except those of these queues."""
