@@ -123,6 +123,29 @@ def test_nothing_hinders_anybody(dashboard: Dashboard, page: Page) -> None:
             assert page.get_by_label("3 of 10: page 3").get_attribute("value") == "0.300"
 
 
+def test_results_are_selected_with_the_keyboard(dashboard: Dashboard, page: Page) -> None:
+    page.goto(f"{dashboard.url}search/?state=dead&queue=other")
+    everything = page.get_by_label("Select all that are listed")
+    everything.press("Space")
+    assert not page.locator("[name=pick]:not(:checked)").count()
+    everything.press("Space")
+    page.keyboard.press("Tab")
+    page.keyboard.press("Space")
+    assert page.get_by_text("Drop all").is_hidden()
+    page.get_by_role("button", name="Drop 1 selected").press("Enter")
+    page.get_by_role("heading", name="Drop 1 event?").wait_for()
+
+
+def test_the_frame_has_an_icon_and_on_a_phone_one_row_for_its_menu(dashboard: Dashboard, page: Page) -> None:
+    page.set_viewport_size({"width": 320, "height": 700})
+    page.goto(f"{dashboard.url}audit/")
+    boxes = page.locator(".bar nav a").evaluate_all("all => all.map(each => each.getBoundingClientRect().toJSON())")
+    assert len({box["top"] for box in boxes}) == 1
+    assert boxes[-1]["right"] <= 320
+    for icon in (page.evaluate("document.querySelector('[rel=icon]').href"), f"{dashboard.url}favicon.ico"):
+        assert page.request.get(icon).headers["content-type"] == "image/svg+xml"
+
+
 def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> None:
     page.get_by_text("Where its worker is").first.focus()
     page.keyboard.press("Enter")

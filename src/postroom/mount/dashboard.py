@@ -18,7 +18,7 @@ from .users import flag, logged_in, name_of
 COOKIE: Final = "postroom_csrf"
 STATIC: Final = "/static/postroom/"
 FOLDER: Final = Path(__file__).parents[1] / "django" / "static" / "postroom"
-TYPES: Final = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8"}
+TYPES: Final = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
 HEADERS: Final = [
     ("X-Frame-Options", "DENY"),
     ("X-Content-Type-Options", "nosniff"),
@@ -55,6 +55,8 @@ class Dashboard:
             )
         if not request.path:
             return plain(302, "", ("Location", quote(f"{request.base}/")))
+        if request.path == "/favicon.ico":
+            return _static("icon.svg")
         if request.path.startswith(STATIC):
             return _static(request.path.removeprefix(STATIC))
         if len(request.body) > MAX_BODY:

@@ -11,11 +11,13 @@ from postroom.base.formatting import clipped
 from postroom.base.text.printable import safe
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.reserved_names import BEAT_PREFIX
+from postroom.extend import current
 
 MAX_LENGTH: Final = 300
 """Characters of the arguments in a list."""
 
 _SIGNALS: Final = {"notification": "notify", "cancellation": "cancel", "timer": "timeout", "timeout": "timeout"}
+_OF_DJANGO_TASK: Final = ["task", "args", "kwargs", "priority", "run_after"]
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
 _FIELD: Final = re.compile(r'"((?:[^"\\]|\\.)*)": (.*)', re.DOTALL)
 
@@ -27,19 +29,25 @@ class Call(Struct, frozen=True):
     arguments: str | None
     queue: str
 
+    @property
+    def keywords(self) -> list[str]:
+        """The names of the keyword arguments."""
+        return [found[1] for each in _members(f"[{self.arguments or ''}]") if (found := re.match(r"(\w+)=", each))]
+
 
 def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
     """Describes the event with this name and body, which may be truncated or missing. Without the permission
-    ``payloads``, it takes nothing from the body but the name of a step's function or the kind of a signal."""
+    ``payloads``, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
     text = (body or b"")[: 4 * MAX_LENGTH].decode(errors="replace").strip()
     fields, owner = _fields(text), shown_queue(queue)
     kind = fields.get("type", "").strip('"') if owner != queue else ""
+    task = fields.get("task", "").strip('"')
     if kind == "call":
         name, arguments = name or fields.get("function", "").strip('"').rpartition(":")[2], _arguments(fields)
     elif kind in _SIGNALS:
         name, arguments = _SIGNALS[kind], [fields[each] for each in ("flow", "name", "value") if each in fields]
-    elif name and fields.get("task") == f'"{name}"':  # a task of Celery or Django
-        arguments = ["…"] if "encoded" in fields else _arguments(fields)
+    elif task and (task == name or list(fields) == _OF_DJANGO_TASK):  # Django's have no name up to release 92c4fb24
+        name, arguments = task, ["…"] if "encoded" in fields else _arguments(fields)
     elif fields or text == "{}":
         arguments = _keywords(fields)
     else:
@@ -52,7 +60,11 @@ def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
 
 def shown_queue(queue: str) -> str:
     """Returns the flow's queue for the queue of its steps or signals, and any other queue unchanged."""
-    return queue.rpartition(".")[0] if queue.endswith((STEPS_SUFFIX, SIGNALS_SUFFIX)) else queue
+    if not queue.endswith((STEPS_SUFFIX, SIGNALS_SUFFIX)):
+        return queue
+    flow, declared = queue.rpartition(".")[0], current().registry.queues
+    is_users_own = queue in declared and not {flow + STEPS_SUFFIX, flow + SIGNALS_SUFFIX} <= declared.keys()
+    return queue if is_users_own else flow
 
 
 def _arguments(fields: dict[str, str]) -> list[str]:

@@ -8,7 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
-from postroom.base.formatting import counted, named
+from postroom.base.formatting import counted
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
@@ -20,7 +20,8 @@ from postroom.operate.events import (
     requeue_dead_letters,
 )
 
-from .events import preview, whole_letter
+from .calls import Call, call_of, shown_queue
+from .events import whole_letter
 from .page import answer, may_see_payloads, page, record, shown
 from .search import anywhere, search_url
 from .watch import watch
@@ -54,20 +55,22 @@ def dead_letters(request: HttpRequest) -> HttpResponse:
     return answer(request, "dead", "Dead letters", context)
 
 
-def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, str]:
-    return group, _reason(group, payloads), preview(group.died[-1][2]) if payloads else ""
+def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, Call]:
+    latest = call_of(group.queue, group.latest.name, group.died[-1][2], payloads)
+    return group, _reason(group, payloads), latest
 
 
 def _reason(group: LetterGroup, payloads: bool) -> str:
-    return named(group.latest.name, shown(group.latest.reason, payloads))
+    return shown(group.latest.reason, payloads).removeprefix("it failed: ")
 
 
 def _dead_numbers(queue: str | None = None) -> dict[str, int]:
-    """Counts the dead letters of ``queue``, or of each queue. Raises PostroomError if the broker is unavailable."""
+    """Counts the dead letters of ``queue`` and its flow's steps, or of each queue.
+    Raises PostroomError if the broker is unavailable."""
     snapshot = watch().snapshot.get()
     if snapshot.away:
         raise PostroomError(snapshot.away)
-    states = [state for state in snapshot.listing.queues if queue in (None, state.queue)]
+    states = [state for state in snapshot.listing.queues if queue in (None, state.queue, shown_queue(state.queue))]
     return {state.queue: state.figures.dead for state in states if state.figures}
 
 
@@ -85,7 +88,8 @@ def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
             return redirect(f"{reverse('postroom:dead')}?requeued=1")
         except PostroomError as why:
             problem = str(why)
-    group = next((each for each in watch().dead.groups(_dead_numbers(queue)) if each.error == error), None)
+    groups = watch().dead.groups(_dead_numbers(queue))
+    group = next((each for each in groups if (each.queue, each.error) == (queue, error)), None)
     wanted = request.POST.get("edit") or request.GET.get("letter")
     if group is None:
         return redirect("postroom:dead")
@@ -94,16 +98,21 @@ def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
         watch().forget(queue)
         return redirect(f"{reverse('postroom:dead')}?gone=1")
     payloads = may_see_payloads(request.user, queue)
+    call = call_of(queue, group.latest.name, letter.body, payloads)
     context = {
+        "call": call,
         "reason": _reason(group, payloads),
-        "letters": [(event, died, preview(body) if payloads else "") for event, died, body in reversed(group.died)],
+        "letters": [
+            (event, died, call_of(queue, group.latest.name, body, payloads))
+            for event, died, body in reversed(group.died)
+        ],
         "until": repr(max(died or 0.0 for _, died, _ in group.died)),
         "count": group.count,
         "one": whole_letter(letter, payloads),
         "text": text,
         "problem": problem,
     }
-    return answer(request, "dead_letter", f"Dead letters of {queue}", context, queue)
+    return answer(request, "dead_letter", f"Dead letters of {call.name}", context, queue)
 
 
 def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None:

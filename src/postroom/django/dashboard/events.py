@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
+from msgspec import structs
 
 from postroom.base.formatting import clipped, first_line, payload
 from postroom.base.policy.error_groups import raised
@@ -12,6 +13,9 @@ from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.operate.events import SearchHit, dead_letter_details
+
+from .calls import call_of
+from .words import state_of
 
 PREVIEW_LENGTH: Final = 300
 """Characters of a payload in a list."""
@@ -25,13 +29,18 @@ def hit_rows(hits: Iterable[SearchHit], readable: Callable[[str], bool]) -> list
 
 
 def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
-    names = "queue", "id", "state", "name", "at", "attempt", "seconds", "host", "label", "time_label", "timer_of"
-    row = {name: getattr(hit, name) for name in names}
-    row["level"] = hit.detail if hit.state in ("finished", "flow") else hit.state
+    row = {
+        name: getattr(hit, name) for name in ("queue", "id", "state", "at", "attempt", "seconds", "host", "timer_of")
+    }
+    row["word"] = state_of(hit)
+    row["time_label"] = "failed" if hit.state == "dead" else hit.time_label
+    row["call"] = call_of(hit.queue, hit.name, hit.body, payloads)
+    row["flow"] = hit.id if hit.state == "flow" else hit.timer_of
     row["error"] = clipped(error_text(hit.error, payloads), PREVIEW_LENGTH)
     if payloads:
-        fields = " ".join(f"{path}={text}" for path, text in hit.fields.items())
-        row["payload"] = preview(fields.encode() if hit.body is None else hit.body)
+        if hit.body is None and hit.fields:  # the history has only the fields of ``search_by``
+            fields = ", ".join(f"{path}={text}" for path, text in hit.fields.items())
+            row["call"] = structs.replace(row["call"], arguments=clipped(safe(f"{fields}, …"), PREVIEW_LENGTH))
         row["traceback"] = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
     return row
 

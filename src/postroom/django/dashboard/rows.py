@@ -21,6 +21,7 @@ from postroom.operate.health import AttemptCounts, ListedQueue, MetricsReader
 from .chart import short_span, sparkline
 from .page import may_see_payloads, shown
 from .releases import slower_since
+from .remedies import needs_command, remedies
 from .watch import Snapshot
 
 OF_A_KIND: Final = 4
@@ -160,6 +161,7 @@ def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
     payloads, because a message may quote a payload in words that are not masked."""
     errors = problem.errors or ([problem.error] if problem.error else [])
     payloads = bool(problem.private or errors) and may_see_payloads(user, problem.queue)
+    offered = remedies(problem, user)
     return {
         "problem": problem,
         "level": problem.level.name.lower(),
@@ -168,7 +170,8 @@ def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
         "errors": list(dict.fromkeys(shown(each, payloads) for each in errors[:MAX_ERRORS])),
         "more_errors": len(errors) > MAX_ERRORS,
         "address": reverse("postroom:queues") + problem.path if problem.path else "",
-        "command": _as_typed(problem.remedy),
+        "remedies": offered,
+        "command": _as_typed(problem.remedy) if needs_command(problem, offered) else "",
     }
 
 

@@ -2,6 +2,7 @@
 
 import base64
 import binascii
+from collections import Counter
 from collections.abc import Mapping
 from functools import cache, partial
 from typing import Final
@@ -15,13 +16,16 @@ from django.urls import reverse
 
 from postroom.base.formatting import counted
 from postroom.base.system.threads import in_background
+from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
+from postroom.extend import current
 from postroom.operate import known_queues, require_queue
 from postroom.operate.events import (
     ATTEMPT_OUTCOMES,
     FINGERPRINT_SIZE,
     SEARCH_ACTIONS,
     SEARCH_STATES,
+    SearchHit,
     SearchQuery,
     SearchResult,
     action_applies,
@@ -30,9 +34,11 @@ from postroom.operate.events import (
     select_events,
 )
 
+from .calls import call_of, shown_queue
 from .events import hit_rows
 from .page import answer, may_change, may_see_payloads, page, record
 from .watch import watch
+from .words import state_of
 
 TIMEOUT: Final = 0.35
 """Seconds for which a search reads large queues."""
@@ -44,7 +50,15 @@ MAX_SELECTED: Final = 25_000
 """How many events an action takes. Their fingerprints must fit into a form."""
 MAX_TEXT_LENGTH: Final = 500
 PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id")
-TABS: Final = {"": "All", **{state: state.capitalize() for state in SEARCH_STATES}, "flow": "Flows"}
+MAX_SUGGESTIONS: Final = 200
+DELAYS: Final = ("scheduled", "retrying")
+"""The values of ``?state`` that select a part of the delayed events."""
+TABS: Final = {
+    "": "All",
+    **{state: state.capitalize() for state in ("ready", "running", *DELAYS, "dead")},
+    "flow": "Flows",
+    "finished": "History",
+}
 
 
 @page()
@@ -72,22 +86,24 @@ def anywhere(text: str) -> str:
 
 def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = False) -> HttpResponse:
     broker, query = watch().broker, _query(request, given, by_prefix)
-    state = query.states[0] if len(query.states) == 1 else ""
+    state = given["state"] if len(query.states) == 1 else ""
     longer = "longer" in request.GET
-    found = search_events(broker, query, MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT)
+    limit, seconds = MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT
+    found = search_events(broker, query, limit, seconds, partial(_is_in, state) if state in DELAYS else None)
     changeable = cache(partial(may_change, request.user))
-    offered = [
-        name
-        for name in SEARCH_ACTIONS
-        if (query.text or query.queue or query.name or state)
-        and any(action_applies(name, hit, query) and changeable(hit.queue) for hit in found.hits)
-    ]
+    rows = hit_rows(found.hits, query.readable)
+    for row, hit in zip(rows, found.hits, strict=True):
+        row["pick"] = hit.mark.hex()
+        row["actions"] = [
+            name for name in SEARCH_ACTIONS if action_applies(name, hit, query) and changeable(hit.queue)
+        ]
+    offered = [name for name in SEARCH_ACTIONS if any(name in row["actions"] for row in rows)]
     tabs = [
         (
             label,
             search_url(**given | {"state": each, "outcome": "", "release": ""}),
             each == state,
-            _number(found, each),
+            _number(found, "") if each == state else "" if state else _number(found, each),
         )
         for each, label in TABS.items()
     ]
@@ -95,10 +111,12 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
     context = {
         "given": given,
         "state": state,
-        "queues": known_queues(broker),
+        "queues": sorted({*map(shown_queue, known_queues(broker)), query.queue} - {""}),
+        **_suggestions(query, found),
+        "is_narrowed": bool(query.text or query.queue or query.name or state),
         "outcomes": ATTEMPT_OUTCOMES,
         "tabs": tabs,
-        "rows": hit_rows(found.hits, query.readable),
+        "rows": rows,
         "total": _number(found, ""),
         "is_cut": bool(found.more) or found.counts.total() > len(found.hits),
         "gaps": found.gaps,
@@ -119,6 +137,7 @@ def _parameters(request: HttpRequest) -> dict[str, str]:
 
 def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = False) -> SearchQuery:
     state, before = given.get("state", ""), request.GET.get("before", "")
+    state = "delayed" if state in DELAYS else state
     return SearchQuery(
         given.get("q", ""),
         given.get("queue", ""),
@@ -133,32 +152,69 @@ def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = Fal
     )
 
 
+def _is_in(state: str, hit: SearchHit) -> bool:
+    """Returns whether a hit of the query for ``?state`` belongs to that state."""
+    return state not in DELAYS or state_of(hit) == state
+
+
+def _suggestions(query: SearchQuery, found: SearchResult) -> dict[str, list[str]]:
+    """Returns what the form suggests: the ``names`` of jobs and tasks, and the ``fields`` that can be searched. Fields
+    come only from queues whose payloads the user may see."""
+    registry = current().registry
+    names, fields = {hit.name for hit in found.hits}, set[str]()
+    jobs = {queue: its.jobs for queue, its in registry.assignments.items()}
+    for queue, named in (*jobs.items(), *watch().history.today_by_name().items()):
+        if query.queue in ("", queue):
+            names.update(named)
+    for queue, declared in registry.queues.items():
+        if declared.search_by and query.queue in ("", queue) and query.readable(queue):
+            fields.update(declared.search_by)
+    for hit in found.hits:
+        if query.readable(hit.queue):
+            fields.update(hit.fields, call_of(hit.queue, hit.name, hit.body, True).keywords)
+    return {"names": sorted(map(safe, names - {""}))[:MAX_SUGGESTIONS], "fields": sorted(fields)[:MAX_SUGGESTIONS]}
+
+
 def _number(found: SearchResult, state: str) -> str:
     """Returns the number of hits in a state or in all, with a plus if there may be more."""
-    number = found.counts[state] if state else found.counts.total()
-    return f"{number:,}{'+' if (state in found.more if state else found.more) else ''}" if number else ""
+    if state in DELAYS:  # the search counts them together, so only the listed ones can be told apart
+        listed = [state_of(hit) for hit in found.hits if hit.state == "delayed"]
+        number, more = listed.count(state), "delayed" in found.more or found.counts["delayed"] > len(listed)
+    elif state:
+        number, more = found.counts[state], state in found.more
+    else:
+        number, more = found.counts.total(), bool(found.more)
+    return f"{number:,}{'+' if more else ''}" if number else ""
 
 
 @page("POST")
 def action(request: HttpRequest, name: str) -> HttpResponse:
     """Previews which of a search's events the action ``name`` would change. The form has their fingerprints, and a
-    POST applies the action to exactly those events. Both cover only queues that the user may change."""
+    POST applies the action to exactly those events. Both cover only queues that the user may change. A POST with
+    ``selected`` is a preview too, of the events whose checkboxes are in ``pick``."""
     if name not in SEARCH_ACTIONS:
         raise Http404(f"there is no action {name!r}")
     given, broker = _parameters(request), watch().broker
-    if request.method == "POST":
+    if request.method == "POST" and "selected" not in request.POST:
         return _apply(request, name, given)
     query = _query(request, given)
     allowed = {queue for queue in known_queues(broker) if may_change(request.user, queue)}
     if not allowed:
         raise PermissionDenied
-    selection = select_events(broker, name, query, MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, allowed)
+    picked = set(request.POST.getlist("pick"))
+
+    def only(hit: SearchHit) -> bool:
+        is_picked = request.method != "POST" or hit.mark.hex() in picked
+        return is_picked and hit.queue in allowed and _is_in(given.get("state", ""), hit)
+
+    selection = select_events(broker, name, query, len(picked) or MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, only)
+    by_queue = Counter(shown_queue(queue) for queue, marks in selection.marks.items() for _ in marks)
     context = {
         "section": "search",
         "verb": name.capitalize(),
         "action": SEARCH_ACTIONS[name],
         "total": selection.total,
-        "queues": [(queue, len(marks)) for queue, marks in sorted(selection.marks.items())],
+        "queues": sorted(by_queue.items()),
         "marks": " ".join(f"{queue}:{_packed(marks)}" for queue, marks in selection.marks.items()),
         "rows": hit_rows(selection.result.hits, query.readable),
         "gaps": selection.result.gaps,

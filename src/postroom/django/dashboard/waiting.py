@@ -1,5 +1,6 @@
 """The page that lists a queue's ready and delayed events."""
 
+from functools import cache, partial
 from typing import Final
 
 from django.http import HttpRequest, HttpResponse
@@ -11,7 +12,6 @@ from postroom.operate import require_queue
 from postroom.operate.events import (
     SearchQuery,
     cancel_waiting_event,
-    flow_queue_of_signals,
     retry_delayed_event,
     retry_failed_events,
     search_events,
@@ -43,17 +43,14 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
             record(request, "cancel", queue, f"cancelled {safe(event)} of {queue}")
         watch().forget(queue)
         return redirect("postroom:waiting", queue)
-    payloads = may_see_payloads(request.user, queue)
-    query = SearchQuery(
-        anywhere(request.GET.get("find", "").strip()), queue, ("ready", "delayed"), readable=lambda _: payloads
-    )
+    readable = cache(partial(may_see_payloads, request.user))
+    query = SearchQuery(anywhere(request.GET.get("find", "").strip()), queue, ("ready", "delayed"), readable=readable)
     found = search_events(broker, query, WAITING, TIMEOUT)
     context = {
         "ready": hit_rows((hit for hit in found.hits if hit.state == "ready"), query.readable),
         "delayed": hit_rows((hit for hit in found.hits if hit.state == "delayed"), query.readable),
-        "flow_queue": flow_queue_of_signals(queue),
-        "may_retry": any(hit.failed for hit in found.hits if hit.state == "delayed"),
+        "may_retry": any(hit.failed for hit in found.hits if hit.state == "delayed" and hit.queue == queue),
         "most": WAITING,
         "gaps": found.gaps,
     }
-    return answer(request, "waiting", "Ready and delayed events", context, queue)
+    return answer(request, "waiting", "Waiting events", context, queue)

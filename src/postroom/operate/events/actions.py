@@ -4,7 +4,7 @@
 So it leaves alone an event that has arrived since the preview, or that has had another attempt."""
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -79,16 +79,16 @@ def select_events(
     limit: int,
     seconds: float,
     most: int,
-    allowed: Collection[str] | None = None,
+    only: Callable[[SearchHit], bool] = lambda hit: True,
 ) -> Selection:
     """Searches as ``search_events`` does, and returns the fingerprints of up to ``most`` events to which the action
-    applies, with up to ``limit`` hits of each state as a preview. ``allowed`` restricts it to these queues."""
+    applies, with up to ``limit`` hits of each state as a preview. ``only`` says which hits to consider."""
     marks: defaultdict[str, set[bytes]] = defaultdict(set)
     total, too_many = 0, False
 
     def keep(hit: SearchHit) -> bool:
         nonlocal total, too_many
-        if not action_applies(action, hit, query) or (allowed is not None and hit.queue not in allowed):
+        if not action_applies(action, hit, query) or not only(hit):
             return False
         too_many = total >= most
         if not too_many:

@@ -137,6 +137,8 @@ def search_events(
     every hit, and says whether it counts. Raises BrokerError if the broker is unavailable."""
     until, names = time.monotonic() + seconds, known_queues(broker)
     queues = [query.queue] if query.queue else names
+    if query.queue + SIGNALS_SUFFIX in names and query.queue + STEPS_SUFFIX in names and not query.event:
+        queues.append(query.queue + STEPS_SUFFIX)  # a flow's parallel steps are a part of it
     run = _Search(broker, query, queues, limit, until, keep)
     if not queues and not broker.lists_queues:
         run.result.gaps.append("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
@@ -379,10 +381,10 @@ class _Search:
                 found = self._without_index()
             else:
                 found = self._attempts(id=query.event or None)
-            queues = [query.queue] if query.queue else None
+            queues = self._queues if query.queue else None
             self.result.gaps += history_gaps(self._broker, queues, created(query.event or query.parent or query.text))
         except PostroomError as error:
-            self.result.gaps.append(f"Finished events were not searched: {error}")
+            self.result.gaps.append(f"The history was not searched: {error}")
             return
         found = [each for _, each in sorted({each.cursor: each for each in found}.items(), reverse=True)]
         found = list(filter(self._is_wanted, found))
@@ -407,7 +409,7 @@ class _Search:
         override those of the query. The outcome ``failed`` includes buried attempts."""
         query = self._query
         filters = {
-            "queues": [query.queue] if query.queue else None,
+            "queues": self._queues if query.queue else None,
             "name": None if "*" in query.name else query.name or None,
             "parent": query.parent or None,
             "before": query.before or None,
@@ -457,7 +459,7 @@ class _Search:
         if created(self._value.text) is not None:  # it is an id
             return
         by = "their whole id" if has_older else "their id, name and error"
-        gap = f"Finished events are found only by {by}, and by the fields that their queue names in search_by."
+        gap = f"In the history, events are found only by {by}, and by the fields that their queue names in search_by."
         if has_older:
             gap += f" The latest {RECENT:,} attempts were searched in full."
         indexed = {queue.name for queue in registry.queues() if queue.search_by}
@@ -543,11 +545,11 @@ def history_gaps(broker: Broker, queues: list[str] | None, since: float | None) 
     sentences = []
     for gap in gaps[:1] + gaps[1:][-MAX_GAPS:]:
         if gap.kind == "pending":
-            sentences.append("What has finished in the last few seconds may not be recorded yet.")
+            sentences.append("What has ended in the last few seconds may not be recorded yet.")
         else:
             when = f"between {moment(gap.since)} and" if gap.since > 0 and gap.kind != "before" else "before"
             where = f" in {_listed(sorted(gap.queues))}" if gap.queues else ""
-            sentences.append(f"What finished{where} {when} {moment(gap.until)} is not known: {gap.reason}.")
+            sentences.append(f"What ended{where} {when} {moment(gap.until)} is not known: {gap.reason}.")
     if len(gaps) > MAX_GAPS + 1:
         sentences.append(f"The history has {counted(len(gaps) - MAX_GAPS - 1, 'more gap')}.")
     return list(dict.fromkeys(sentences))

@@ -29,6 +29,9 @@ from .options import OPTIONS, PostroomTask
 
 log = logging.getLogger(__name__)
 
+MAX_NAME_LENGTH = 200
+"""The longest name that an event may have."""
+
 DEFAULT_RESULT_RETENTION = 7 * 86400.0
 """The default of the option ``keep_results``: seconds for which results are kept."""
 
@@ -75,9 +78,8 @@ class PostroomBackend(BaseTaskBackend):
         call = TaskCall(task.module_path, result.args, result.kwargs, task.priority, task.run_after)
         delay = max(0.0, (task.run_after - now).total_seconds()) if task.run_after else 0.0
         with transaction.atomic(router.db_for_write(StoredResult)) if self.keep > 0 else nullcontext():
-            set_fields(
-                result, id=queue_json_publish(queue, call, delay=delay, timeout=getattr(task, "timeout", None))
-            )
+            name, timeout = task.module_path[-MAX_NAME_LENGTH:], getattr(task, "timeout", None)
+            set_fields(result, id=queue_json_publish(queue, call, delay=delay, timeout=timeout, name=name))
             save(result, self.keep, new=True)
         task_enqueued.send_robust(type(self), task_result=result)
         return result

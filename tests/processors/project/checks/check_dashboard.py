@@ -202,7 +202,7 @@ def test_dead_letters_and_waiting_events_are_found(root: Client, staff: Client, 
 
     def found(client: Client, words: str) -> list[str]:
         page = client.get(f"/queues/dead/?find={words}", follow=True).content.decode()
-        return re.findall(r"unknown (\w+)&quot;</a>", page)
+        return re.findall(r"unknown (\w+)&quot;\)</a>", page)
 
     assert found(root, "ADA") == ["ada"]
     assert sorted(found(root, "LookupError")) == ["ada", "bob"]
@@ -340,7 +340,7 @@ def test_events_are_shown_by_name(root: Client, postroom: Any) -> None:
     assert postroom.published("orders")
     assert "<b>shop.mail</b>" in text(root, urls.reverse("postroom:waiting", args=["orders"]))
     postroom.drain(raises=False)
-    assert "shop.export: " in dead(root)
+    assert "<b>shop.export</b>" in dead(root)
     first, _ = errors(root)
     root.post(first, {"requeue": "all"})
     assert len(broker().peek("orders", 9)) == 1

@@ -200,7 +200,7 @@ def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: An
     recorded(RecordedAttempt("orders", "another", time.time(), 2.0, "consumed"))
     assert 'data-name="Last attempt">not known' in text(root, "/queues/schedules/")
     recorded(RecordedAttempt("orders", stored.event_id(due), time.time(), 2.0, "buried"))
-    assert ">buried<" in text(root, "/queues/schedules/")
+    assert ">dead<" in text(root, "/queues/schedules/")
     root.post("/queues/schedules/orders/", {"name": "stocktaking"})
     assert postroom.published("orders") == ["for ada"]
     assert not postroom.published("stocktaking")
@@ -212,7 +212,7 @@ def test_a_stored_schedule_may_name_a_job_on_a_shared_queue(root: Client, postro
     due = datetime(2026, 1, 1, tzinfo=UTC)
     Schedule.objects.update(latest=due)
     recorded(RecordedAttempt("warehouse", f"{stored.event_id(due)}@count", time.time(), 2.0, "buried"))
-    assert ">buried<" in text(root, "/queues/schedules/")
+    assert ">dead<" in text(root, "/queues/schedules/")
     root.post("/queues/schedules/warehouse/", {"name": "hourly"})
     assert postroom.published(count) == [{}]
 
@@ -231,7 +231,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
     )
     page = text(staff, "/queues/schedules/")
     assert "From Celery beat" in page
-    assert ">buried<" in page
+    assert ">dead<" in page
 
 
 def test_a_pause_is_recorded_with_its_reason(root: Client) -> None:

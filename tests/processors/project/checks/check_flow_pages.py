@@ -158,6 +158,6 @@ def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: An
 def test_a_timer_is_shown_with_its_flow(root: Client, offered: str) -> None:
     assert "timers of their waits" in text(root, "/queues/queue/offers.signals/")
     page = text(root, "/queues/queue/offers.signals/waiting/")
-    assert f'Timer of the flow <a href="{offered}">offer-1</a>' in page
+    assert f'href="{offered}"><b>offers: timeout</b>' in page
     assert "due <time" in page
     assert "Run now" not in page

@@ -13,6 +13,8 @@ from site_ import tasks  # type: ignore[import-not-found]
 
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.base.text.matching import Value
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import store_of
@@ -70,6 +72,57 @@ def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: 
     assert broker().figures("payments").dead == 2
     log = staff.get("/queues/audit/?queue=payments").content.decode()
     assert all(each in log for each in ("grace", "Dropped 2 events of payments", "&lt;b&gt;refunded"))
+
+
+def test_an_action_takes_only_the_selected_results(postroom: Any) -> None:
+    root, staff = client_of("grace", is_superuser=True), client_of("bob")
+    bury(postroom, 503, 1, 2, 3)
+    pick, event = re.findall(r'name="pick" value="(\w+)".*Select payments (\w+)', text(root, "/queues/search/"))[1]
+    form = {"selected": "", "pick": pick}
+    assert 'name="pick"' not in text(staff, "/queues/search/")
+    assert staff.post("/queues/search/retry/", form).status_code == 403
+    assert b'name="marks"' not in root.post("/queues/search/retry/", {"selected": ""}).content
+    preview = root.post("/queues/search/retry/", form).content.decode()
+    assert broker().figures("payments").dead == 3
+    root.post("/queues/search/retry/", {"marks": field(preview, "marks")})
+    assert [each.id for each in broker().peek("payments", 9)] == [event]
+
+
+def test_retries_are_listed_and_cancelled_apart_from_scheduled_events(postroom: Any) -> None:
+    root = client_of("grace", is_superuser=True)
+    queue_json_publish(payments, {"order": 1}, delay=3600)
+    assert postroom.published("payments")
+    broker().publish("payments", [Message("again", b'{"order":2}', {h.ATTEMPTS: 1}, time.time())], 3600, 10)
+    for state, order in (("scheduled", "1"), ("retrying", "2")):
+        for path in ("search", "search/cancel"):
+            assert re.findall(r"\(order=(\d)\)", text(root, f"/queues/{path}/?state={state}")) == [order]
+
+
+def test_rows_and_suggestions_name_the_job_and_their_arguments_need_the_permission(postroom: Any) -> None:
+    queue_json_publish(payments, {"order": 7, "voucher": "<i>"})
+    tasks.add.enqueue(40, 2)
+    assert postroom.published("payments")
+    root, staff = client_of("grace", is_superuser=True), client_of("bob")
+    page = root.get("/queues/search/").content.decode()
+    assert "<b>payments</b>(order=7, voucher=&quot;&lt;i&gt;&quot;)" in page
+    assert "<b>site_.tasks.add</b>(40, 2)" in page
+    assert {"voucher=", "site_.tasks.add"} <= set(re.findall('<option value="([^"]*)"', page))
+    page = text(staff, "/queues/search/")
+    assert "<b>site_.tasks.add</b></a>" in page
+    assert "voucher" not in page
+
+
+def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) -> None:
+    root, staff = client_of("grace", is_superuser=True), client_of("bob")
+    bury(postroom, 503, 1, 2)
+    root.post("/queues/queue/payments/", {"pause": ""})
+    page = text(root, "/queues/")
+    assert "Retry 2 events?" in text(root, re.findall(r'href="([^"]*)">Retry all', page)[0])
+    for_staff = text(staff, "/queues/")
+    assert "Show them" in for_staff
+    assert not re.search('Retry all|name="resume"', for_staff)
+    root.post(re.findall(r'action="([^"]*)">.*name="resume"', page)[0], {"resume": ""})
+    assert not broker().figures("payments").paused
 
 
 def test_requeue_all_takes_the_letters_that_the_page_has_counted(postroom: Any) -> None:

@@ -44,3 +44,34 @@ document.addEventListener("keydown", (event) => {
     menu.querySelector("summary").focus();
   }
 });
+
+// On a phone the menus scroll sideways, and the current entry must be in view.
+for (const entry of document.querySelectorAll(".dashboard :is(.bar, .tabs) [aria-current]")) {
+  const menu = entry.parentElement;
+  menu.scrollLeft = entry.offsetLeft - (menu.clientWidth - entry.offsetWidth) / 2;
+}
+
+// The buttons above search results say whether they take all results or the selected ones.
+const results = document.querySelector("[data-selectable]");
+
+function showSelection(event) {
+  const all = results.querySelector("[data-select-all]");
+  const boxes = [...results.querySelectorAll("[name=pick]")];
+  if (event?.target === all) for (const box of boxes) box.checked = all.checked;
+  const selected = boxes.filter((box) => box.checked);
+  all.hidden = false;
+  all.checked = selected.length === boxes.length;
+  all.indeterminate = selected.length > 0 && !all.checked;
+  for (const link of results.querySelectorAll("[data-for-all]")) link.hidden = selected.length > 0;
+  for (const button of results.querySelectorAll("[data-action]")) {
+    const number = selected.filter((box) => box.dataset.actions.includes(button.dataset.action)).length;
+    button.hidden = !number;
+    button.querySelector("span").textContent = number;
+  }
+}
+
+if (results) {
+  results.addEventListener("change", showSelection);
+  addEventListener("pageshow", showSelection); // going back restores the checkboxes
+  showSelection();
+}

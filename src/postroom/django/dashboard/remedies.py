@@ -1,0 +1,76 @@
+"""The buttons and links with which a user deals with a problem."""
+
+from typing import Any, Final
+
+from django.urls import reverse
+from msgspec import Struct
+
+from postroom.base.policy.checks import CheckState
+from postroom.base.problem import BACKLOGS, Problem
+
+from .page import may_change
+
+_OF_RUNNING: Final = (CheckState.STUCK, CheckState.LONG_RUNNING, CheckState.SLOW)
+_OF_CONSUMERS: Final = (
+    CheckState.MEMORY_GROWS,
+    CheckState.NO_ANSWER,
+    CheckState.NO_CONSUMERS,
+    CheckState.NO_QUEUE,
+    CheckState.NOT_CONSUMING,
+    CheckState.NEEDS_NEWER_CODE,
+    CheckState.OTHER_PROJECT,
+    CheckState.STOPPING,
+)
+
+
+class Remedy(Struct, frozen=True):
+    """A link, or a button that posts the field ``post`` to the address."""
+
+    label: str
+    address: str
+    post: str = ""
+
+
+def remedies(problem: Problem, user: Any) -> list[Remedy]:
+    """Returns what the dashboard offers this user for a problem. That is nothing if only the server can solve it."""
+    state = problem.state
+    if state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN):
+        return [Remedy("Show schedules", reverse("postroom:schedules", fragment="schedules"))]
+    if state in _OF_RUNNING:  # of all queues, because another queue's events may occupy the pool
+        return [Remedy("Show what is running", reverse("postroom:consumers", fragment="running"))]
+    if state in _OF_CONSUMERS:
+        return [Remedy("Show consumers", reverse("postroom:consumers"))]
+    offered = _of_queue(state, problem.queue) if problem.queue else []
+    return offered if offered[1:] and may_change(user, problem.queue) else offered[:1]
+
+
+def needs_command(problem: Problem, offered: list[Remedy]) -> bool:
+    """Returns whether the problem's command does more than the offered remedies, such as to start a consumer."""
+    return not offered or problem.state in _OF_CONSUMERS
+
+
+def _of_queue(state: CheckState, queue: str) -> list[Remedy]:
+    """Returns the link to the events that a queue's problem is about, followed by the remedies that change them."""
+
+    def link(label: str, view: str, *arguments: str, **query: str) -> Remedy:
+        return Remedy(label, reverse(f"postroom:{view}", args=arguments, query={"queue": queue, **query}))
+
+    if state is CheckState.DEAD_LETTERS:
+        return [link("Show them", "dead"), link("Retry all …", "action", "retry", state="dead")]
+    if state in (CheckState.FAILING, CheckState.OFTEN_FAILING):
+        return [
+            link("Show failures", "search", outcome="failed"),
+            link("Retry all …", "action", "retry"),
+        ]
+    if state in (CheckState.PAUSED, CheckState.OLD_PAUSE):
+        resume = Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume")
+        return [link("Show who paused it", "audit"), resume]
+    if state in BACKLOGS:
+        return [Remedy("Show what waits", reverse("postroom:waiting", args=[queue]))]
+    if state is CheckState.FLOWS_WAITING:
+        return [Remedy("Show flows", reverse("postroom:flows", args=[queue]))]
+    if state is CheckState.CUT_OFF:
+        return [link("Show them", "search", outcome="interrupted")]
+    if state == "dropped":
+        return [link("Show them", "search", outcome="dropped")]
+    return []
