@@ -89,6 +89,6 @@ def test_it_works_in_a_browser(site: Site, browser: Browser) -> None:
         page.get_by_role("link", name="clicked").first.click()
         page.get_by_text("Pause …").click()
         page.get_by_role("button", name="Pause").click()
-        page.get_by_role("button", name="Resume").wait_for()
+        page.get_by_role("button", name="Resume", exact=True).wait_for()
     assert site.stage.broker.figures("clicked").paused
     site.stage.broker.resume("clicked")

@@ -84,14 +84,14 @@ def _fields(text: str) -> dict[str, str]:
 def _members(text: str) -> list[str]:
     """Splits an array or an object at its own commas. If it is truncated, the last member ends with an ellipsis."""
     members, depth = [""], 1
-    for token in _TOKEN.findall(text)[1:]:
-        depth += (token in ("[", "{")) - (token in ("]", "}"))
+    for part in _TOKEN.findall(text)[1:]:
+        depth += (part in ("[", "{")) - (part in ("]", "}"))
         if not depth:
             break
-        if token == "," and depth == 1:
+        if part == "," and depth == 1:
             members.append("")
         else:
-            members[-1] += f"{token} " if token in (",", ":") else token
+            members[-1] += f"{part} " if part in (",", ":") else part
     if text and depth and not members[-1].endswith("…"):
         members[-1] += "…"
     return list(filter(None, members))

@@ -9,6 +9,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 
 from postroom.base.formatting import counted
+from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
@@ -21,7 +22,7 @@ from postroom.operate.events import (
 )
 
 from .calls import Call, call_of, shown_queue
-from .events import whole_letter
+from .events import error_text, whole_letter
 from .page import answer, may_see_payloads, page, record, shown
 from .search import anywhere, search_url
 from .watch import watch
@@ -61,7 +62,10 @@ def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, Ca
 
 
 def _reason(group: LetterGroup, payloads: bool) -> str:
-    return shown(group.latest.reason, payloads).removeprefix("it failed: ")
+    reason, step = group.latest.reason, group.latest.step
+    if step:
+        return in_step(safe(step), error_text(raised(reason, step), payloads))
+    return shown(reason, payloads).removeprefix("it failed: ")
 
 
 def _dead_numbers(queue: str | None = None) -> dict[str, int]:

@@ -8,9 +8,10 @@ import msgspec
 from msgspec import structs
 
 from postroom.base.formatting import clipped, first_line, payload
-from postroom.base.policy.error_groups import raised
+from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.operate.events import SearchHit, dead_letter_details
 
@@ -32,11 +33,15 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
     row = {
         name: getattr(hit, name) for name in ("queue", "id", "state", "at", "attempt", "seconds", "host", "timer_of")
     }
+    is_step = hit.queue.endswith(STEPS_SUFFIX)
     row["word"] = state_of(hit)
     row["time_label"] = "failed" if hit.state == "dead" else hit.time_label
-    row["call"] = call_of(hit.queue, hit.name, hit.body, payloads)
+    row["call"] = call_of(hit.queue, hit.name or (hit.step if is_step else ""), hit.body, payloads)
     row["flow"] = hit.id if hit.state == "flow" else hit.timer_of
-    row["error"] = clipped(error_text(hit.error, payloads), PREVIEW_LENGTH)
+    row["step"] = "" if is_step or hit.error else safe(hit.step)
+    row["step_of"] = safe(h.text(hit.headers, h.STEP).split(" ", 4)[-1])
+    error = error_text(raised(hit.error, hit.step), payloads)
+    row["error"] = clipped(in_step(safe(hit.step), error) if hit.error and not is_step else error, PREVIEW_LENGTH)
     if payloads:
         if hit.body is None and hit.fields:  # the history has only the fields of ``search_by``
             fields = ", ".join(f"{path}={text}" for path, text in hit.fields.items())

@@ -19,6 +19,7 @@ _OF_CONSUMERS: Final = (
     CheckState.NOT_CONSUMING,
     CheckState.NEEDS_NEWER_CODE,
     CheckState.OTHER_PROJECT,
+    CheckState.STARTING,
     CheckState.STOPPING,
 )
 
@@ -71,6 +72,6 @@ def _of_queue(state: CheckState, queue: str) -> list[Remedy]:
         return [Remedy("Show flows", reverse("postroom:flows", args=[queue]))]
     if state is CheckState.CUT_OFF:
         return [link("Show them", "search", outcome="interrupted")]
-    if state == "dropped":
+    if state is CheckState.DROPPED:
         return [link("Show them", "search", outcome="dropped")]
     return []

@@ -158,8 +158,8 @@ def _is_in(state: str, hit: SearchHit) -> bool:
 
 
 def _suggestions(query: SearchQuery, found: SearchResult) -> dict[str, list[str]]:
-    """Returns what the form suggests: the ``names`` of jobs and tasks, and the ``fields`` that can be searched. Fields
-    come only from queues whose payloads the user may see."""
+    """Returns what the form suggests: the ``names`` of jobs and tasks, and the ``fields`` that can be searched.
+    Fields come only from queues whose payloads the user may see."""
     registry = current().registry
     names, fields = {hit.name for hit in found.hits}, set[str]()
     jobs = {queue: its.jobs for queue, its in registry.assignments.items()}
