@@ -1,7 +1,7 @@
 """Shows unfinished flows: their state, how long they have been in it, and what they wait for.
 
-Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow. A flow that has not
-begun yet is an ordinary event: see ``postroom peek Q``.
+Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow, and with a whole
+id also after its end. A flow that has not begun yet is an ordinary event: see ``postroom peek Q``.
 """
 
 from typing import Any
@@ -101,7 +101,7 @@ def _show(broker: Broker, args: Any) -> None:
             f"or has not begun; see postroom peek {args.name}"
         )
     if args.json:
-        show(json_line({**structs.asdict(its.flow), "steps": its.steps, "event": its.event}))
+        show(json_line({**structs.asdict(its.flow), "steps": its.steps, "event": its.event, "gap": its.gap}))
         return
     flow, since = its.flow, ""
     if flow.since is not None:
@@ -115,7 +115,10 @@ def _show(broker: Broker, args: Any) -> None:
     if flow.turn:
         lines.append(f"restarts   {flow.turn:,}")
     if its.steps:
-        lines += ["", table(("STEP", "ENDED", ""), [_row(step) for step in its.steps], fit=True)]
+        rows = [row for step in its.steps for row in (_row(step), *(_row(part, "  ") for part in step.parts))]
+        lines += ["", table(("STEP", "ENDED", ""), rows, fit=True)]
+    if its.gap:
+        lines += ["", safe(its.gap)]
     for step in its.steps:
         if step.traceback:
             lines += ["", safe(step.name), safe_lines(step.traceback.rstrip())]
@@ -124,6 +127,6 @@ def _show(broker: Broker, args: Any) -> None:
     show("\n".join(lines))
 
 
-def _row(step: FlowStep) -> list[str]:
+def _row(step: FlowStep, indent: str = "") -> list[str]:
     ended = UNKNOWN if step.state in ("begun", "cancelled") else moment(step.at)
-    return [safe(step.name), ended, ": ".join(filter(None, (safe(step.function), step.outcome)))]
+    return [indent + safe(step.name), ended, ": ".join(filter(None, (safe(step.function), step.outcome)))]

@@ -118,7 +118,8 @@ def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
         "it failed: StepFailed: step 'pack#2' failed: LookupError: no part 2",
     )
     assert parts.outcome == "3 of 3, 1 failed: LookupError: no part 2"
-    assert (steps(event)["pack#2"].state, steps(event)["pack#2"].outcome) == ("failed", "3 of 3, 1 failed")
+    assert steps(event)["pack#2"].state == "failed"
+    assert steps(event)["pack#2"].outcome == "3 of 3, 1 failed: LookupError: no part 2"
 
 
 def test_a_cancelled_flow_is_shown_until_it_has_compensated(postroom: Room) -> None:

@@ -113,6 +113,11 @@ def step_of(headers: Mapping[str, Header]) -> str:
     return text(headers, FAILED_STEP)[:MAX_NAME_LENGTH]
 
 
+def checkpoint_of(headers: Mapping[str, Header]) -> str:
+    """Returns the name of the checkpoint that gets the event's result, which is the third word of ``STEP``."""
+    return "".join(text(headers, STEP).split(" ", 3)[2:3])[:MAX_NAME_LENGTH]
+
+
 def has_just_crashed(headers: Mapping[str, Header]) -> bool:
     """Returns whether the event's latest failed attempt has killed its executor. Release 92c4fb24 and earlier do not
     set ``LAST_CRASH``, so their crash is recognised only if all attempts have crashed."""

@@ -1,5 +1,6 @@
 """What an attempt reports about the steps of a flow, for the history, the metrics and the diagnosis."""
 
+import re
 from typing import Literal
 
 from msgspec import Struct
@@ -48,3 +49,8 @@ class StepReport(Struct, array_like=True):
     caught: list[StepFailure] = []
     ending: str = ""
     timeline: tuple[RecordedStep, ...] = ()
+
+
+def base_name(checkpoint: str) -> str:
+    """Returns the name of a checkpoint without its number and its turn."""
+    return re.sub(r"(#\d+)?(@\d+)?$", "", checkpoint) if checkpoint[-1:].isdecimal() else checkpoint

@@ -14,8 +14,9 @@ from msgspec import Struct
 
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import new_id
-from postroom.base.wire.steps import StepReport
+from postroom.base.wire.steps import StepReport, base_name
 from postroom.brokers.segments import GapRow, Segment
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
@@ -97,6 +98,8 @@ class Recorder:
                 attempt.attempt += h.number(headers, h.ATTEMPTS)
                 attempt.name = h.name_of(headers)
                 attempt.parent_queue, attempt.parent_id = h.parent_of(headers)
+                if h.STEP in headers and queue.endswith(STEPS_SUFFIX):
+                    attempt.step = base_name(h.checkpoint_of(headers))
             if error:
                 attempt.error = storable(error[:MAX_ERROR_LENGTH])
                 size += len(attempt.error)

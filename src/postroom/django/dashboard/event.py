@@ -8,6 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
 from postroom.base.formatting import moment
+from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
 from postroom.operate.events import (
@@ -22,6 +23,7 @@ from postroom.operate.events import (
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
 from .watch import watch
+from .words import state_of
 
 TIMEOUT: Final = 0.35
 """Seconds for which the page reads large queues."""
@@ -41,7 +43,8 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     }
     if now is not None:
         which = urlencode({"queue": queue, "id": its.id})
-        context["error"] = error_text(now.error, payloads)
+        context["error"] = now.error and in_step(now.step, error_text(now.error, payloads))
+        context["state"] = state_of(now)
         context["group"] = now.state == "dead" and error_group_id(now.error, now.name, now.step)
         context["actions"] = [
             (name, f"{reverse('postroom:action', args=[name])}?{which}")
@@ -62,7 +65,7 @@ def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
     rows = []
     for each in its.attempts:
         row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
-        row["error"] = error_text(each.error, payloads)
+        row["step"], row["error"] = each.step, error_text(raised(each.error, each.step), payloads)
         if payloads:
             row["traceback"] = safe_lines(each.traceback.rstrip())
             row["log"] = safe_lines("\n".join(f"{moment(line.at)} {line.level} {line.text}" for line in each.log))

@@ -18,6 +18,7 @@ from postroom.operate.events import (
     UNFINISHED_FLOW_STATES,
     Flow,
     FlowDetails,
+    FlowStep,
     cancel_waiting_event,
     choose_dead_letters,
     count_flows,
@@ -43,6 +44,8 @@ MAX_FLOWS: Final = 50
 """Flows of each state that are listed."""
 MAX_QUEUES: Final = 20
 """Queues whose flows are listed together."""
+HISTORY_DELAY: Final = 30.0
+"""Seconds after a flow's end for which its page waits for the history to have its steps."""
 
 ACTIONS: Final = {
     "requeue": ("requeued", "It runs on from the failed step."),
@@ -142,7 +145,7 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
     if its.event and its.event.state == "dead":
         context["error"] = error_group_id(its.event.error, its.event.name, its.event.step)
     payloads, start = may_see_payloads(request.user, queue), flow_start_event(broker, its.flow)
-    context |= _in_words(_permitted(its, payloads), start.published if start else None)
+    context |= _in_words(_permitted(its, payloads), start.published if start else its.published)
     if start and payloads:
         context["payload"] = whole_payload(start.body)
     return answer(request, "flow", wanted, context, queue)
@@ -182,20 +185,30 @@ def _permitted(its: FlowDetails, payloads: bool) -> FlowDetails:
     tracebacks, progress and the messages of errors, which may quote payloads."""
     if payloads:
         return its
-    steps = [structs.replace(each, result="", error=shown(each.error, False), traceback="") for each in its.steps]
+    steps = list(map(_without_payloads, its.steps))
     event = its.event
     if event is not None:
         event = structs.replace(event, error=shown(event.error, False), traceback="", progress=None)
-    return FlowDetails(structs.replace(its.flow, error=shown(its.flow.error, False)), steps, event)
+    flow = structs.replace(its.flow, error=shown(its.flow.error, False))
+    return structs.replace(its, flow=flow, steps=steps, event=event)
+
+
+def _without_payloads(step: FlowStep) -> FlowStep:
+    parts = tuple(map(_without_payloads, step.parts))
+    return structs.replace(step, result="", error=shown(step.error, False), traceback="", parts=parts)
 
 
 def _in_words(its: FlowDetails, published: float | None) -> dict[str, Any]:
     flow, event = its.flow, its.event
+    failed = [step.name for step in its.steps if step.state == "failed"] if flow.state == "done" else []
+    changes = flow.state in ("waiting", "sleeping") or (its.gap and (flow.age or 0.0) < HISTORY_DELAY)
     return {
         "live": True,
         "flow": flow,
-        "level": "critical" if flow.state == "dead" else "warning" if event and event.error else "ok",
+        "level": "critical" if flow.state == "dead" else "warning" if failed or (event and event.error) else "ok",
         "what": its.situation,
+        "failed": failed,
+        "gap": its.gap,
         "published": published,
         "steps": _timeline(its, published),
         "version": repr(flow.since),
@@ -206,7 +219,7 @@ def _in_words(its: FlowDetails, published: float | None) -> dict[str, Any]:
         "may_cancel": not flow.cancelling
         and (flow.state in ("waiting", "sleeping") or (event is not None and event.state == "delayed")),
         # To look for an event that no consumer has can take long. So the page does not do that again and again.
-        "rests": flow.state not in ("waiting", "sleeping") and (event is None or event.state in ("dead", "delayed")),
+        "rests": not changes and (event is None or event.state in ("dead", "delayed")),
     }
 
 

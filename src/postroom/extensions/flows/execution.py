@@ -365,7 +365,7 @@ class Execution:
         if row is None:
             self._refuse_under_timeout(name)
             events = items.events(self._attempt)  # a payload that does not fit is refused before anything is stored
-            source = call.source(new_id(), items.queue.name if items.are_flows else "")
+            source = call.source(new_id(), items.queue.name if items.are_flows else "", items.calls)
             row = journal.checkpoint(name, StepState.RESERVED, source.text(), msgspec.json.encode(count))
         missing = [item for item in range(1, count + 1) if (name, item) not in self._history.rows]
         if (missing and self._cancels_next_step) or (self.is_cancelled and name == journal.record.cancelled_at):

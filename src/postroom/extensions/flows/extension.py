@@ -9,6 +9,7 @@ from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.signals import Drop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.steps import StepReport
 from postroom.extend import Attempt, CancelRequest, Erasure, Extension, Handler, assignments, current, find_queue
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
@@ -21,6 +22,7 @@ from .machine import Action, Buried, Dropped, token_of
 from .signals import has_flow
 from .step_key import step_key_in
 from .store import FlowStore
+from .timeline import final_timeline
 
 
 class Flows(Extension):
@@ -67,7 +69,7 @@ class Flows(Extension):
             is_interrupted = failed.kind is FailureKind.CANCELLED
             # The consumer may bury an interrupted event instead, and does so for the dashboard's "stop".
             arrived = Buried(message, "it was stopped") if is_interrupted else Dropped(message)
-            off_the_loop(partial(_discard, queue, arrived, failure, unless_cancelled=is_interrupted))
+            off_the_loop(partial(_discard, queue, arrived, failure, failed.steps, unless_cancelled=is_interrupted))
 
     def on_buried(self, queue: str, message: Message) -> None:
         """Marks a buried flow as dead, and fails the step of a buried step's event. A child flow needs both."""
@@ -96,11 +98,17 @@ def _is_acknowledged(message: Message, failed: FailedAttempt) -> bool:
     return failed.kind is not FailureKind.BURY
 
 
-def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_cancelled: bool = False) -> None:
+def _discard(
+    queue: str,
+    arrived: Buried | Dropped,
+    failure: Failure,
+    report: StepReport | None = None,
+    unless_cancelled: bool = False,
+) -> None:
     event, stored = arrived.event, None
     if has_flow(queue):
         store = FlowStore(queue)
-        stored = store.load(event.id)
+        stored = before = store.load(event.id)
         if unless_cancelled and stored is not None and stored.record.cancellation:
             return  # the cancellation's signal resumes the flow
         # A requeue of its parent publishes a child again, which must then find that it has ended.
@@ -111,6 +119,9 @@ def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_can
         if action is not Action.REPORT:
             return
         if stored is not None and stored.state in ENDED:
+            if report is not None and before is not None and before.state not in ENDED:
+                report.ending = stored.state.name.lower()
+                report.timeline = final_timeline(store.results, event.id, before.record)
             store.results.forget_steps(event.id)
     try:
         key = step_key_in(event)

@@ -23,7 +23,8 @@ class Details(Struct, frozen=True, omit_defaults=True):
     """``fields`` has a hash for each field of the arguments, by its path. ``function`` is the identity of the
     function, even if the step has a name of its own, and empty for a parallel step. ``names`` are the bare names of
     the functions that the step calls. ``findable``: the function could be found at its location. For a parallel step,
-    ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow."""
+    ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow. ``calls`` names the
+    functions of the first items of ``Run.all``."""
 
     fields: dict[str, str] = {}
     function: str = ""
@@ -31,6 +32,7 @@ class Details(Struct, frozen=True, omit_defaults=True):
     findable: bool = False
     seed: str = ""
     children: str = ""
+    calls: list[str] = []
 
 
 class Source(Struct, frozen=True):

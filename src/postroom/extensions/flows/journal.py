@@ -4,6 +4,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -26,6 +27,7 @@ from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, hol
 from .record import BEGUN, NOTIFIED, Begun, Record, Stored, Suspension
 from .step_key import StepKey, reported_name, step_key_in
 from .store import FlowStore
+from .timeline import LoadedRows, final_timeline
 
 log = logging.getLogger("postroom")
 
@@ -231,6 +233,8 @@ class Journal:
             self._lose(stored)
         if stored.state in ENDED:
             self.report.ending = stored.state.name.lower()
+            rows = LoadedRows(chain(self.history.rows.values(), *self.history.notifications.values()))
+            self.report.timeline = final_timeline(rows, self.id, self.record)
         self._stored = stored
         return action
 

@@ -78,11 +78,11 @@ class StepCall:
         """Whether different work can have this description, because an object or a closure is involved."""
         return " " in self._function or "<" in self._function or OPAQUE in self.fields
 
-    def source(self, seed: str = "", children: str = "") -> Source:
-        """Returns the description of the call for its checkpoint. ``seed`` and ``children`` are those of ``Details``.
+    def source(self, seed: str = "", children: str = "", calls: Sequence[str] = ()) -> Source:
+        """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
         Call it before the step runs, which may change its arguments."""
         findable = ":" in self.location and _is_findable(self.location)
-        details = Details(self.fields, self._function, self.names, findable, seed, children)
+        details = Details(self.fields, self._function, self.names, findable, seed, children, list(calls))
         path = self.location if findable and "<" not in self.location else ""
         return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
 

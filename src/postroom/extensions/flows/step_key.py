@@ -1,12 +1,12 @@
 """Identifies the step of a flow that an event's result belongs to."""
 
-import re
 from typing import Final
 
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.steps import base_name
 
 ID_PREFIX: Final = "step-"
 UNNAMED: Final = ("partial", "each", "all")
@@ -26,11 +26,6 @@ class StepKey(Struct, frozen=True):
 
     def header(self) -> str:
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
-
-
-def base_name(checkpoint: str) -> str:
-    """Returns the name of a checkpoint without its number and its turn."""
-    return re.sub(r"(#\d+)?(@\d+)?$", "", checkpoint)
 
 
 def reported_name(checkpoint: str, function: str = "") -> str:

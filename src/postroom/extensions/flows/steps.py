@@ -41,6 +41,7 @@ from .messages import Call
 from .signals import has_flow
 from .step_key import StepKey, item_id, reported_name, step_key_in
 from .store import FlowStore
+from .timeline import MAX_PARTS
 from .values import ANY, encoded, in_order, shape_of
 
 MAX_ITEMS: Final = 100_000
@@ -68,6 +69,12 @@ class Items(Struct):
     @property
     def are_flows(self) -> bool:
         return find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
+
+    @property
+    def calls(self) -> list[str]:
+        """The names of the first items of ``Run.all``, for the timeline."""
+        named = self.payloads[:MAX_PARTS] if self.identity == "all" else []
+        return [call.function.rpartition(":")[2] for call in named]
 
     def function_of(self, item: int) -> str:
         """Returns the path of the function of an item, which counts from 1. It is empty for a step on a queue."""

@@ -66,6 +66,10 @@ _LATEST: Final = f"""
 SELECT step, item, state, source, CASE WHEN state = {StepState.DONE:d} THEN substr(body, 1, %s) ELSE body END, at
 FROM results WHERE {_EVENT} AND step <> '' AND substr(step, 1, 1) <> '!' AND item = 0 ORDER BY at DESC LIMIT %s
 """  # noqa: S608
+_FIRST_ITEMS: Final = f"""
+SELECT step, item, state, source, CASE WHEN state = {StepState.DONE:d} THEN substr(body, 1, %s) ELSE body END, at
+FROM results WHERE {_EVENT} AND step = %s AND item > 0 ORDER BY state DESC, item LIMIT %s
+"""  # noqa: S608
 _ITEMS_BY_STATE: Final = f"""
 SELECT step, state, COUNT(*), MIN(item), MAX(at) FROM results WHERE {_EVENT} AND item > 0 GROUP BY step, state
 """  # noqa: S608
@@ -218,6 +222,10 @@ class Results:
     def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[Row]:
         """Returns the most recent steps, oldest first and without their items. Results are cut to ``max_bytes``."""
         return [_row(columns) for columns in self._rows(_LATEST, max_bytes, self._queue, event, limit)][::-1]
+
+    def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[Row]:
+        """Returns a step's first items, the failed ones before the others. Results are cut to ``max_bytes``."""
+        return [_row(columns) for columns in self._rows(_FIRST_ITEMS, max_bytes, self._queue, event, step, limit)]
 
     def items_by_state(self, event: str) -> list[Items]:
         """Returns a summary of the event's items for each step and state."""

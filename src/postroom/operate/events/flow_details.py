@@ -1,58 +1,43 @@
 """One flow: its steps, and where its event is."""
 
-import re
+import time
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Final
 
-import msgspec
 from msgspec import Struct, structs
 
-from postroom.base.formatting import clipped, first_line, moment, progress, span
+from postroom.base.formatting import first_line, moment, progress, span
+from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
+from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Found
-from postroom.core.runtime.runtime import current
-from postroom.extensions.flows.failure import Failure
-from postroom.extensions.flows.fingerprint import source_in
-from postroom.extensions.flows.record import NOTIFIED, Record, stored_in, taken_in
-from postroom.extensions.results.results import Items, Results, Row, results_of
-from postroom.extensions.results.states import StepState
+from postroom.core.history.store import store_of
+from postroom.errors import BrokerError
+from postroom.extensions.flows.record import Record, stored_in
+from postroom.extensions.flows.step_key import reported_name
+from postroom.extensions.flows.timeline import MAX_STEPS, timeline
+from postroom.extensions.results.results import Row, results_of
 
 from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, find_flow, what
 
-MAX_STEPS: Final = 500
-"""Steps of a flow that are shown: those that came last."""
-PREVIEW_LENGTH: Final = 300
-"""Characters of a result."""
+CLOCK_TOLERANCE: Final = 1.0
+"""Seconds by which the time of a flow's end may be later than the record of its last attempt."""
 
-_UNNAMED: Final = re.compile(r"(partial|each)(#\d+)?(@\d+)?")
-"""Matches the names that the steps of a ``partial`` get."""
+_NOT_RECORDED: Final = (
+    "The history does not have its steps. They appear a few seconds after the end, unless the history is turned "
+    "off, has a gap or does not reach back that far."
+)
 
 
-class FlowStep(Struct, frozen=True):
-    """A step of a flow. ``at``: when it has ended, or begun. ``done``: how many of its ``items`` have ended, if they
-    run in parallel, and ``failed``: how many of those have failed. ``until``: the end of a pause, or of a wait.
-    ``result``: the beginning of what it returned, as JSON. ``error`` and ``traceback``: of the first item that has
-    failed. ``function``: the one that a ``partial`` wraps. ``notification``: the one that has ended a wait.
-    ``checkpoint``: whether it has one, so that the flow can be rewound to it."""
+class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False):
+    """A row of a flow's timeline, as commands and pages show it."""
 
-    name: str
-    state: Literal["done", "failed", "begun", "cancelled"]
-    at: float
-    done: int | None = None
-    items: int | None = None
-    until: float | None = None
-    result: str = ""
-    error: str = ""
-    traceback: str = ""
-    failed: int = 0
-    function: str = ""
-    notification: str = ""
-    checkpoint: bool = True
+    parts: "tuple[FlowStep, ...]" = ()
 
     @property
     def fraction(self) -> float | None:
@@ -64,10 +49,10 @@ class FlowStep(Struct, frozen=True):
         """Its result, progress or error, in words."""
         said = [f"notification {safe(self.notification)}" if self.notification else "", safe(self.result)]
         if self.done is not None:
-            said.append(f"{self.done:,} done" if self.items is None else f"{self.done:,} of {self.items:,}")
+            said.append(f"{self.done:,} ended" if self.items is None else f"{self.done:,} of {self.items:,}")
         if self.until is not None and self.state == "begun":
             said.append(f"until {moment(self.until)}")
-        if self.error or self.failed:
+        if self.error or self.failed or self.state == "failed":
             failed = f"{self.failed:,} failed" if self.failed else "failed"
             said.append(f"{failed}: {first_line(self.error)}" if self.error else failed)
         if self.state == "cancelled":
@@ -92,7 +77,7 @@ class FlowEvent(Struct, frozen=True):
     @property
     def where(self) -> str:
         """Where it is, or why it is dead, in words."""
-        error = first_line(self.error)
+        error = first_line(in_step(self.step, self.error))
         match self.state:
             case EventState.DEAD:
                 return error
@@ -106,11 +91,14 @@ class FlowEvent(Struct, frozen=True):
 
 
 class FlowDetails(Struct, frozen=True):
-    """A flow with its steps. ``event``: None if it is done, sleeps or waits, or if its event is not found."""
+    """A flow with its steps. ``event``: None if it is done, sleeps or waits, or if its event is not found. A flow
+    that has ended has the time when it was ``published``, or a ``gap`` that says why it has no steps."""
 
     flow: Flow
     steps: list[FlowStep]
     event: FlowEvent | None
+    published: float | None = None
+    gap: str = ""
 
     @property
     def situation(self) -> str:
@@ -125,107 +113,67 @@ class FlowDetails(Struct, frozen=True):
     @property
     def has_all_steps(self) -> bool:
         """Whether ``steps`` begins with the flow's first step."""
-        return not self.flow.turn and len(self.steps) < MAX_STEPS
+        has_restarted = self.flow.turn or any(step.name.rpartition("@")[2].isdecimal() for step in self.steps)
+        return not has_restarted and len(self.steps) < MAX_STEPS
 
 
 def inspect_flow(broker: Broker, queue: str, beginning: str) -> FlowDetails | None:
     """Returns the details of a flow, even of one that has done no step. ``beginning`` is as for ``find_flow``. For a
     dead or running flow on RabbitMQ, this scans all delayed events and dead letters."""
     flow = find_flow(broker, queue, beginning)
+    if flow is not None and flow.state not in UNFINISHED_FLOW_STATES:
+        return _ended(broker, queue, flow.id, flow)
     if flow is not None and flow.state not in ("dead", "running"):
-        return FlowDetails(flow, _steps(broker, flow), None)
+        return FlowDetails(flow, _steps(broker, flow, None), None)
     event = _event(broker, queue, beginning if flow is None else flow.id, flow is not None and flow.state == "dead")
     if event is not None:  # it knows better: the flow may not have begun, or somebody has requeued it just now
         flow = flow or Flow(queue, beginning, "running", None)
         flow.state = "dead" if event.state is EventState.DEAD else "running"
-    return None if flow is None else FlowDetails(flow, _steps(broker, flow), event)
+    if flow is None:
+        return _ended(broker, queue, beginning, None)
+    return FlowDetails(flow, _steps(broker, flow, event), event)
 
 
-def _steps(broker: Broker, flow: Flow) -> list[FlowStep]:
-    """Returns the latest steps of an unfinished flow: finished ones in order of completion, then running ones."""
+def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep]:
+    """Returns the timeline of an unfinished flow. A step that will run again has no stored failure, so its error is
+    taken from the flow's event."""
     stored = results_of(broker, flow.queue)
     own = stored.one(flow.id)
     record = Record() if own is None else stored_in(own).record
-    items: dict[str, list[Items]] = {}
-    for some in stored.items_by_state(flow.id):
-        items.setdefault(some.step, []).append(some)
-    found, used = [], [*record.taken.items(), *record.discarded]
-    for row in stored.latest_steps(flow.id, MAX_STEPS, PREVIEW_LENGTH):
-        if not record.is_current(row.step):
-            continue
-        if row.state == StepState.DONE and row.step.startswith("wait_for "):
-            whole = row if len(row.body) < PREVIEW_LENGTH else stored.one(flow.id, row.step)
-            if whole is None or (taken := taken_in(whole)) is None:
-                continue  # release ad953c2 has not stored which notification it was
-            used.append((taken.name, taken.item))
-            notification = stored.one(flow.id, NOTIFIED + taken.name, taken.item)
-            ended = max(row.at, notification.at if notification else 0.0)
-            step = FlowStep(row.step, "done", ended, result=_beginning(notification), notification=taken.name)
-        elif row.source and (row.state in (StepState.RESERVED, StepState.STARTED) or row.step in items):
-            step = _parallel(stored, flow, row, items.pop(row.step, []))
-        else:
-            step = _step(row)
-        if row.step == record.cancelled_at:
-            step = structs.replace(step, state="cancelled", at=row.at, until=None, error="", traceback="")
-        if _UNNAMED.fullmatch(row.step) and ":" in (location := source_in(row.source).location):
-            step = structs.replace(step, function=location)
-        found.append(step)
-    for name, its in items.items():
-        latest, number = max(each.latest for each in its), sum(each.number for each in its)
-        if name.startswith(NOTIFIED):
-            # Only those that no wait has taken yet are shown by themselves.
-            first = max([its[0].first, *(item + 1 for each, item in used if NOTIFIED + each == name)])
-            if (number := number - (first - its[0].first)) > 0:
-                shown = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
-                value = _beginning(stored.one(flow.id, name, first))
-                found.append(FlowStep(shown, "done", latest, result=value, checkpoint=False))
-        elif record.is_current(name):  # release ad953c2 has deleted the checkpoint of a failed step
-            found.append(
-                FlowStep(name, "failed" if flow.state == "dead" else "begun", latest, number, checkpoint=False)
-            )
-    return sorted(found, key=lambda step: (step.state == "begun", step.at))
+    steps = list(map(_shown, timeline(stored, flow.id, record, flow.state == "dead")))
+    if event is None or not event.step:
+        return steps
+    error = raised(event.error, event.step)
+    for index, step in enumerate(steps):
+        if step.failed and not step.error:
+            steps[index] = structs.replace(step, error=error)
+            return steps
+    failed = (each for step in steps for each in (step, *step.parts) if each.state == "failed")
+    if flow.state == "dead" and any(reported_name(each.name, each.function) == event.step for each in failed):
+        return steps  # the flow has compensated, and then raised the failure again
+    at = max([flow.since or time.time(), *(step.at for step in steps)])
+    return [*steps, FlowStep(event.step, "failed", at, error=error, checkpoint=False)]
 
 
-def _step(row: Row) -> FlowStep:
-    if row.state == StepState.DONE:
-        return FlowStep(row.step, "done", row.at, result=_beginning(row) if row.source else "")
-    if row.state == StepState.CANCELLED:
-        return FlowStep(row.step, "cancelled", row.at)
-    if row.state == StepState.FAILED and row.source:
-        return _failed(FlowStep(row.step, "failed", row.at), row)
-    until = msgspec.json.decode(row.body, type=float | None)
-    if row.state == StepState.FAILED:
-        return FlowStep(row.step, "failed", until or row.at, until=until, error="TimeoutError")
-    if until is None or until > current().clock() or row.step.startswith("wait_for "):
-        return FlowStep(row.step, "begun", row.at, until=until)
-    return FlowStep(row.step, "done", until)
+def _shown(step: RecordedStep) -> FlowStep:
+    return FlowStep(**structs.asdict(step) | {"parts": tuple(map(_shown, step.parts))})
 
 
-def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> FlowStep:
-    body = msgspec.json.decode(row.body)
-    count, done = body if isinstance(body, int) else None, sum(each.number for each in items)
-    failed = next((each for each in items if each.state == StepState.FAILED), None)
-    latest = max((each.latest for each in items), default=row.at)
-    step = FlowStep(row.step, "begun", row.at, done, count, failed=0 if failed is None else failed.number)
-    if row.state == StepState.FAILED:  # it was given up
-        return structs.replace(step, state="cancelled")
-    if row.state == StepState.RESERVED and flow.state == "dead" and count is not None:
-        # The failed items were deleted, so that they run again after a requeue.
-        return structs.replace(step, state="failed", at=latest, done=count, failed=count - done)
-    if done == count:
-        step = structs.replace(step, state="done" if failed is None else "failed", at=latest)
-    first = None if failed is None else stored.one(flow.id, row.step, failed.first)
-    return step if first is None else _failed(step, first)
-
-
-def _beginning(row: Row | None) -> str:
-    """Returns the first characters of a step's result."""
-    return "" if row is None else clipped(row.body.decode(errors="replace"), PREVIEW_LENGTH)
-
-
-def _failed(step: FlowStep, row: Row) -> FlowStep:
-    failure = msgspec.json.decode(row.body, type=Failure)
-    return structs.replace(step, error=failure.summary, traceback=failure.traceback)
+def _ended(broker: Broker, queue: str, flow_id: str, flow: Flow | None) -> FlowDetails | None:
+    """Returns the details of an ended flow from the history. ``flow`` is None if its own row has expired."""
+    since = (flow.since or 0.0) - CLOCK_TOLERANCE if flow else 0.0  # an earlier flow may have had this id
+    try:
+        attempts = store_of(broker).find(id=flow_id, queues=[queue], since=since)
+    except BrokerError as error:
+        if flow is None:
+            raise
+        return FlowDetails(flow, [], None, gap=f"Its steps could not be read from the history: {error}")
+    last = next((each for each in attempts if each.ending), None)
+    if last is None:
+        return flow and FlowDetails(flow, [], None, gap=_NOT_RECORDED)
+    flow = flow or Flow(queue, flow_id, "done" if last.ending == "done" else "cancelled", last.ended)
+    gap = "" if last.timeline else "It has run no step, or its steps were erased."
+    return FlowDetails(flow, list(map(_shown, last.timeline)), None, last.published, gap)
 
 
 def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent | None:

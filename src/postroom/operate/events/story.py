@@ -83,7 +83,7 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
         stored = results_beside(broker, queue)
         if (row := stored and stored.one(event)) and row.state == ResultState.DONE:
             if why := why_not_kept(row):
-                its.gaps.append(f"It is done, but {why}.")
+                its.gaps.append(f"It has succeeded, but {why}.")
             else:
                 its.result = row.body
             hits += [] if hits or its.attempts else [SearchHit(queue, event, "finished", row.at, detail="consumed")]
@@ -94,6 +94,7 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
     except PostroomError as error:
         its.gaps.append(f"Its result could not be read: {error}")
     for attempt in its.attempts:
+        its.is_flow |= bool(attempt.ending)
         its.published, its.parent = attempt.published, (attempt.parent_queue, attempt.parent_id)
     for hit in hits:
         its.published = hit.published or its.published
@@ -135,7 +136,7 @@ def _without_queue(broker: Broker, event: str) -> EventStory:
     try:
         return EventStory("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
     except PostroomError as error:
-        return EventStory("", event, gaps=[f"It may have finished, but the history could not be read: {error}"])
+        return EventStory("", event, gaps=[f"It may have ended, but the history could not be read: {error}"])
 
 
 def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:

@@ -83,12 +83,13 @@ def test_a_flow_is_notified_and_run_on_from_its_failed_step(
     page = text(root, address)
     assert "LookupError: no parcel &lt;b&gt; for ada" in page
     assert "in pack" in page
-    assert "<strong>Buried</strong>" in page
+    assert "<strong>pack</strong>" in page
+    assert "Dead: step pack: LookupError" in page
     failing.clear()
     assert "waits for a worker" in root.post(address, {"flow": parcel, "do": "requeue"}, follow=True).content.decode()
     assert "has requeued flow parcel/7&8 of parcels" in caplog.text
     postroom.drain()
-    assert ">Done<" in text(root, address)
+    assert ">Succeeded<" in text(root, address)
 
 
 def test_who_may_not_change_or_see_payloads(staff: Client, root: Client, postroom: Any, parcel: str) -> None:

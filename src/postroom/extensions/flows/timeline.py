@@ -1,0 +1,182 @@
+"""Turns a flow's checkpoints into its timeline, for operators while it runs, and for the history when it ends."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from heapq import nsmallest
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+from msgspec import structs
+
+from postroom.base.formatting import clipped
+from postroom.base.wire.steps import RecordedStep, base_name
+from postroom.extend import current
+from postroom.extensions.results.results import Items, Results, Row
+from postroom.extensions.results.states import StepState
+
+from .failure import Failure
+from .fingerprint import details_in, source_in
+from .record import NOTIFIED, Record, taken_in
+from .step_key import UNNAMED
+from .store import PRECISION
+
+MAX_STEPS: Final = 500
+"""How many of a flow's latest steps have a row."""
+MAX_PARTS: Final = 20
+"""How many items of a parallel step have a row. If the step has more, only failed ones do."""
+MAX_EXPANDED: Final = 20
+"""How many of the latest parallel steps have rows for their items."""
+PREVIEW_LENGTH: Final = 300
+"""Characters of a result."""
+MAX_ERROR_LENGTH: Final = 1000
+
+
+class LoadedRows:
+    """Answers the timeline's queries of ``Results`` from the rows of one flow that a replay has in memory."""
+
+    def __init__(self, rows: Iterable[Row]) -> None:
+        self._steps: dict[str, Row] = {}
+        self._items: defaultdict[str, dict[int, Row]] = defaultdict(dict)
+        for row in rows:
+            if row.item:
+                self._items[row.step][row.item] = row
+            elif row.state != StepState.BEGUN:
+                self._steps[row.step] = row
+
+    def one(self, event: str, step: str, item: int = 0) -> Row | None:
+        return self._items[step].get(item) if item else self._steps.get(step)
+
+    def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[Row]:
+        return sorted(self._steps.values(), key=attrgetter("at"))[-limit:]
+
+    def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[Row]:
+        return nsmallest(limit, self._items[step].values(), key=lambda row: (row.state != StepState.FAILED, row.item))
+
+    def items_by_state(self, event: str) -> list[Items]:
+        groups = defaultdict(list)
+        for rows in self._items.values():
+            for row in rows.values():
+                groups[row.step, row.state].append(row)
+        return [
+            Items(*key, len(rows), min(row.item for row in rows), max(row.at for row in rows))
+            for key, rows in groups.items()
+        ]
+
+
+def final_timeline(stored: Results | LoadedRows, flow: str, record: Record) -> tuple[RecordedStep, ...]:
+    """Returns the timeline that the history keeps of a flow that ends. It has no results and no tracebacks."""
+    return tuple(map(_final, timeline(stored, flow, record, is_dead=False)))
+
+
+def _final(step: RecordedStep) -> RecordedStep:
+    state = "cancelled" if step.state == "begun" else step.state
+    error, parts = step.error[:MAX_ERROR_LENGTH], tuple(map(_final, step.parts))
+    return structs.replace(step, state=state, result="", error=error, traceback="", parts=parts, checkpoint=False)
+
+
+def timeline(stored: Results | LoadedRows, flow: str, record: Record, is_dead: bool) -> list[RecordedStep]:
+    """Returns the latest steps of a flow: those that have ended, in that order, and then the running ones."""
+    items: dict[str, list[Items]] = {}
+    for some in stored.items_by_state(flow):
+        items.setdefault(some.step, []).append(some)
+    found, used = [], [*record.taken.items(), *record.discarded]
+    rows = stored.latest_steps(flow, MAX_STEPS, PREVIEW_LENGTH)
+    unfinished = StepState.RESERVED, StepState.STARTED
+    parallel = [row.step for row in rows if row.source and (row.state in unfinished or row.step in items)]
+    for row in rows:
+        if not record.is_current(row.step):
+            continue
+        if row.state == StepState.DONE and row.step.startswith("wait_for "):
+            whole = row if len(row.body) < PREVIEW_LENGTH else stored.one(flow, row.step)
+            if whole is None or (taken := taken_in(whole)) is None:
+                continue  # release ad953c2 has not stored which notification it was
+            used.append((taken.name, taken.item))
+            notification = stored.one(flow, NOTIFIED + taken.name, taken.item)
+            ended = max(row.at, notification.at if notification else 0.0)
+            step = RecordedStep(row.step, "done", ended, result=_beginning(notification), notification=taken.name)
+        elif row.step in parallel:
+            step = _parallel(stored, flow, row, items.pop(row.step, []), is_dead)
+            if row.step in parallel[-MAX_EXPANDED:]:
+                step = structs.replace(step, parts=_parts(stored, flow, row, step))
+        else:
+            step = _step(row)
+        if row.step == record.cancelled_at:
+            step = structs.replace(step, state="cancelled", at=row.at, until=None, error="", traceback="")
+        if base_name(row.step) in UNNAMED and ":" in (location := source_in(row.source).location):
+            step = structs.replace(step, function=location)
+        found.append(step)
+    for name, its in items.items():
+        latest, number = max(each.latest for each in its), sum(each.number for each in its)
+        if name.startswith(NOTIFIED):
+            # Only those that no wait has taken yet are shown by themselves.
+            first = max([its[0].first, *(item + 1 for each, item in used if NOTIFIED + each == name)])
+            if (number := number - (first - its[0].first)) > 0:
+                shown = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
+                value = _beginning(stored.one(flow, name, first))
+                found.append(RecordedStep(shown, "done", latest, result=value, checkpoint=False))
+        elif record.is_current(name):  # release ad953c2 has deleted the checkpoint of a failed step
+            found.append(RecordedStep(name, "failed" if is_dead else "begun", latest, number, checkpoint=False))
+    return sorted(found, key=lambda step: (step.state == "begun", step.at))
+
+
+def _step(row: Row) -> RecordedStep:
+    if row.state == StepState.DONE:
+        return RecordedStep(row.step, "done", row.at, result=_beginning(row) if row.source else "")
+    if row.state == StepState.CANCELLED:
+        return RecordedStep(row.step, "cancelled", row.at)
+    if row.state == StepState.FAILED and row.source:
+        return _failed(RecordedStep(row.step, "failed", row.at), row)
+    until = msgspec.json.decode(row.body, type=float | None)
+    if row.state == StepState.FAILED:
+        return RecordedStep(row.step, "failed", until or row.at, until=until, error="TimeoutError")
+    if until is None or until > current().clock() + PRECISION or row.step.startswith("wait_for "):
+        return RecordedStep(row.step, "begun", row.at, until=until)
+    return RecordedStep(row.step, "done", until)
+
+
+def _parallel(stored: Results | LoadedRows, flow: str, row: Row, items: list[Items], is_dead: bool) -> RecordedStep:
+    body = msgspec.json.decode(row.body)
+    count, done = body if isinstance(body, int) else None, sum(each.number for each in items)
+    failed = next((each for each in items if each.state == StepState.FAILED), None)
+    latest = max((each.latest for each in items), default=row.at)
+    step = RecordedStep(row.step, "begun", row.at, done, count, failed=0 if failed is None else failed.number)
+    if row.state == StepState.FAILED:  # it was given up
+        return structs.replace(step, state="cancelled")
+    if row.state == StepState.RESERVED and is_dead and count is not None:
+        # The failed items were deleted, so that they run again after a requeue.
+        return structs.replace(step, state="failed", at=latest, done=count, failed=count - done)
+    if done == count:
+        step = structs.replace(step, state="done" if failed is None else "failed", at=latest)
+    first = None if failed is None else stored.one(flow, row.step, failed.first)
+    return step if first is None else _failed(step, first)
+
+
+def _parts(stored: Results | LoadedRows, flow: str, row: Row, step: RecordedStep) -> tuple[RecordedStep, ...]:
+    """Returns rows for the items of a parallel step: for all if they are few, and otherwise for the first failed."""
+    count, calls = step.items or 0, details_in(row.source).calls
+    is_small = 0 < count <= MAX_PARTS
+    if (count == 1 and not calls) or not (is_small or step.error):
+        return ()
+    ended = {each.item: each for each in stored.first_items(flow, row.step, MAX_PARTS, PREVIEW_LENGTH)}
+    failed = [item for item, each in ended.items() if each.state == StepState.FAILED]
+    parts = []
+    for item in range(1, count + 1) if is_small else failed:
+        name = calls[item - 1] if item <= len(calls) else f"item {item}"
+        part = RecordedStep(name, step.state, step.at, checkpoint=False)
+        if item in failed:
+            part = structs.replace(_failed(part, ended[item]), state="failed", at=ended[item].at, traceback="")
+        elif item in ended:
+            part = structs.replace(part, state="done", at=ended[item].at, result=_beginning(ended[item]))
+        parts.append(part)
+    return tuple(parts)
+
+
+def _beginning(row: Row | None) -> str:
+    """Returns the first characters of a step's result."""
+    return "" if row is None else clipped(row.body[: 4 * PREVIEW_LENGTH + 1].decode(errors="replace"), PREVIEW_LENGTH)
+
+
+def _failed(step: RecordedStep, row: Row) -> RecordedStep:
+    failure = msgspec.json.decode(row.body, type=Failure)
+    return structs.replace(step, error=failure.summary, traceback=failure.traceback)
