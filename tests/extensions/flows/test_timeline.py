@@ -2,6 +2,7 @@
 
 import importlib
 import sys
+from contextlib import closing
 
 import pytest
 
@@ -12,6 +13,7 @@ from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker, override
 from postroom.extensions.results.results import results_of
 from postroom.operate.events import inspect_flow
+from postroom.operate.health.metrics import MetricsReader
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 

@@ -53,7 +53,7 @@ class Counts(Outcomes, array_like=True):
     started: int = 0
     died: int = 0
     expired: int = 0  # these are also counted as dropped
-    flows_ended: int = 0  # flows that have returned or were cancelled, however often they were resumed
+    flows_ended: int = 0  # flows whose function has returned, however often they were resumed
 
     def add(self, other: "Counts") -> None:
         self.add_outcomes(other)

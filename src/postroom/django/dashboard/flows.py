@@ -200,7 +200,7 @@ def _without_payloads(step: FlowStep) -> FlowStep:
 
 def _in_words(its: FlowDetails, published: float | None) -> dict[str, Any]:
     flow, event = its.flow, its.event
-    failed = [step.name for step in its.steps if step.state == "failed"] if flow.state == "done" else []
+    failed = its.failed_steps if flow.state == "done" else []
     changes = flow.state in ("waiting", "sleeping") or (its.gap and (flow.age or 0.0) < HISTORY_DELAY)
     return {
         "live": True,

@@ -13,7 +13,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
-from postroom.base.wire.steps import RecordedStep
+from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Found
 from postroom.core.history.store import store_of
@@ -111,6 +111,13 @@ class FlowDetails(Struct, frozen=True):
         return [step for step in self.steps if step.checkpoint and self.flow.state in REWINDABLE]
 
     @property
+    def failed_steps(self) -> list[str]:
+        """The distinct names of the steps that have failed. A wait that has timed out is no failure."""
+        rows = (row for step in self.steps for row in (base_name(step.name) == "all" and step.parts) or [step])
+        failed = (row for row in rows if row.state == "failed" and row.until is None)
+        return list(dict.fromkeys(reported_name(row.name, row.function) for row in failed))
+
+    @property
     def has_all_steps(self) -> bool:
         """Whether ``steps`` begins with the flow's first step."""
         has_restarted = self.flow.turn or any(step.name.rpartition("@")[2].isdecimal() for step in self.steps)
@@ -148,8 +155,7 @@ def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep
         if step.failed and not step.error:
             steps[index] = structs.replace(step, error=error)
             return steps
-    failed = (each for step in steps for each in (step, *step.parts) if each.state == "failed")
-    if flow.state == "dead" and any(reported_name(each.name, each.function) == event.step for each in failed):
+    if flow.state == "dead" and event.step in FlowDetails(flow, steps, event).failed_steps:
         return steps  # the flow has compensated, and then raised the failure again
     at = max([flow.since or time.time(), *(step.at for step in steps)])
     return [*steps, FlowStep(event.step, "failed", at, error=error, checkpoint=False)]
