@@ -22,6 +22,7 @@ from postroom.base.policy.verdict import (
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import of_error
+from postroom.base.wire.steps import StepReport
 
 LIMITS = Limits(max_attempts=3, backoff=4.0, max_crashes=2)
 NOW = Moment(1000.0, "here", 0.5)
@@ -269,3 +270,17 @@ def test_a_burial() -> None:
         "Crashed", "it killed 3 executors"
     )
     assert reply_to_burial("Crashed", Reschedule({}, 1.0)) is None
+
+
+def test_the_headers_say_where_and_how_the_latest_attempt_has_failed() -> None:
+    event, limits, seen = message(), Limits(9, 1.0, 9), []
+    for step in ("charge", None, "pack", ""):
+        failed = FailedAttempt(FailureKind.FAILED, "its executor is fine", "", 0.0, 0.1, steps=StepReport(step or ""))
+        verdict = (
+            after_crash(event, "died", limits, NOW) if step is None else after_failure(event, failed, limits, NOW)
+        )
+        assert isinstance(verdict, Reschedule)
+        event.headers = verdict.headers
+        seen.append((h.step_of(event.headers), h.has_just_crashed(event.headers)))
+    assert seen == [("charge", False), ("", True), ("pack", False), ("", False)]
+    assert h.has_just_crashed(message(attempts=1, crashes=1).headers)  # as a released version writes them

@@ -176,7 +176,7 @@ def _ended(broker: Broker, queue: str, flow_id: str, flow: Flow | None) -> FlowD
         return FlowDetails(flow, [], None, gap=f"Its steps could not be read from the history: {error}")
     last = next((each for each in attempts if each.ending), None)
     if last is None:
-        return flow and FlowDetails(flow, [], None, gap=_NOT_RECORDED)
+        return None if flow is None else FlowDetails(flow, [], None, gap=_NOT_RECORDED)
     flow = flow or Flow(queue, flow_id, "done" if last.ending == "done" else "cancelled", last.ended)
     gap = "" if last.timeline else "It has run no step, or its steps were erased."
     return FlowDetails(flow, list(map(_shown, last.timeline)), None, last.published, gap)
