@@ -178,17 +178,17 @@ def test_a_chart_is_read_with_the_keyboard_and_the_pointer(stage: Stage, dashboa
     page.on("console", lambda message: errors.append(message.text))
     page.route("**/queue/plain/", add_policy)
     page.goto(f"{dashboard.url}queue/plain/")
-    page.get_by_text("7 finished", exact=True).wait_for()
+    page.get_by_text("7 succeeded", exact=True).wait_for()
     chart, tip = page.get_by_role("img", name="Throughput"), page.locator(".tip")
     said = set()
     for _ in range(30):
         chart.press("ArrowLeft")
         said.add(tip.inner_text().partition(": ")[2])
-    assert said == {"0 finished, 0 failed", "7 finished, 2 failed"}
+    assert said == {"0 succeeded, 0 failed", "7 succeeded, 2 failed"}
     page.keyboard.press("Escape")
     assert not tip.inner_text()
     chart.hover()
-    tip.get_by_text("0 finished").wait_for()
+    tip.get_by_text("0 succeeded").wait_for()
     assert not [each for each in errors if "Content Security Policy" in each]
 
 

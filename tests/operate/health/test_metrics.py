@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from postroom.base.policy.report import WorkerReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.connect import connect
@@ -15,7 +16,7 @@ from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.session import Delivery
 from postroom.core.consumer import metrics, metrics_records
 from postroom.errors import NotPublished
-from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 
@@ -100,6 +101,46 @@ def test_the_wait_of_an_event_that_limits_have_put_off_counts() -> None:
     consume(h.rescheduled({}, attempts=1))
     consume(h.revived(h.rescheduled({}, put_off=1)))
     assert sum(its.counts["q"].waits) == 1
+
+
+def test_percentiles_of_new_and_released_records() -> None:
+    class ReleasedRecord(msgspec.Struct):
+        host: str
+        pid: int
+        at: float
+        queues: dict[str, metrics_records.Counts]
+
+    its, event = metrics.Metrics(), Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None)
+    for number, seconds in ((90, 0.04), (9, 1.2), (1, 5000.0)):
+        its.consumed([event] * number, seconds)
+    new = msgspec.json.encode(its.take_counts({"q": metrics_records.Backlog(3)}))
+    released = msgspec.json.encode(msgspec.json.decode(new, type=ReleasedRecord))
+    for body, bounds in ((new, [0.05, 1.5]), (released, [0.1, 3.0])):
+        record = msgspec.json.decode(body, type=metrics_records.MetricsRecord)
+        durations = Interval.of(record.queues["q"], record.timings.get("q")).durations
+        assert [percentile(durations, each) for each in (50, 99, 100)] == [*bounds, float("inf")]
+
+
+def test_a_consumer_that_ends_no_event_records_its_backlog(
+    stage: Stage, reading: Callable[[], MetricsReader], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
+    stage.publish("plain", *[{"n": n} for n in range(7)])
+    stuck, history = WorkerReport("consumer", "plain", 99, 1, None, 0, 0, 2, None, None), reading()
+
+    async def write() -> None:
+        writing = asyncio.create_task(metrics.MetricsWriter(stage.broker, metrics.Metrics(), lambda: [stuck]).run())
+        async with asyncio.timeout(PATIENCE):
+            while not any(history.backlog("plain")):
+                await asyncio.sleep(0.01)
+        writing.cancel()
+
+    asyncio.run(write())
+    assert set(history.backlog("plain")) == set(history.backlog("plain", day=True)) == {None, 9}
+
+
+def test_an_idle_consumer_writes_no_record() -> None:
+    assert metrics.Metrics().take_counts({"q": metrics_records.Backlog()}) is None
 
 
 class Away(MemoryBroker):

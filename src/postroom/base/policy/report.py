@@ -113,6 +113,19 @@ class WorkerReport(Struct, frozen=True):
     occupants: list[Occupant] = []  # only while none of this queue's events runs; those with the most events first
     orphans: int = 0  # events that it holds until it knows whether another consumer still runs them
     commonest_name: KeyShare | None = None  # among the events that it holds
+    batched: int = 0  # the events of running batches, besides the first of each
+
+    @property
+    def started(self) -> int:
+        """How many events are running, including those that ``running`` does not list."""
+        if len(self.running) < MAX_RUNNING:
+            return len(self.running) + self.batched
+        return min(self.in_hand, self.slots + self.batched)
+
+    @property
+    def prefetched(self) -> int:
+        """How many events the consumer holds and has not started."""
+        return max(0, self.in_hand - self.started)
 
 
 def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bool:

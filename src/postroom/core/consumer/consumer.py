@@ -183,7 +183,7 @@ class Consumer:
         self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(deliveries, stop.give_up)
-        self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
+        self._metrics = MetricsWriter(self._broker, consumer_log.metrics, lambda: self._status.reports())
         self._status: Status = Status(
             deliveries.queues, executors, self._watchdog, consumer_log, own_name, declared.project
         )

@@ -1,4 +1,5 @@
-"""Collects this consumer's metrics, and appends a record to ``metrics.stream`` for each minute with activity.
+"""Collects this consumer's metrics, and appends a record to ``metrics.stream`` for each minute with activity or
+a backlog.
 
 ``operate/health/metrics.py`` reads them. A failed append is retried, and never delays an event.
 """
@@ -10,12 +11,13 @@ import socket
 import time
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
 from postroom.base.policy.failures import Failures, to_store
+from postroom.base.policy.report import WorkerReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
@@ -23,7 +25,18 @@ from postroom.brokers.session import Delivery
 from postroom.core.history.store import admit_unrecorded
 from postroom.errors import BrokerError, PublishError
 
-from .metrics_records import BOUNDS, METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
+from .metrics_backlog import measure_backlog
+from .metrics_records import (
+    BOUNDS,
+    FINE_BOUNDS,
+    METRICS,
+    Backlog,
+    Counts,
+    MetricsRecord,
+    Outcomes,
+    Timings,
+    outcomes_of,
+)
 
 log = logging.getLogger("postroom")
 
@@ -41,6 +54,7 @@ class Metrics:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
         self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
         self.failures: dict[str, Failures] = {}  # of the queues with attempts since the last record
+        self._timings: defaultdict[str, Timings] = defaultdict(Timings)
         self.release = ""
         self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
         self.unrecorded = False  # the history is turned off
@@ -53,12 +67,16 @@ class Metrics:
         if seconds is not None:
             counts.seconds += number * seconds
             counts.durations[bisect_left(BOUNDS, seconds)] += number
+            timings, bucket = self._timings[first.queue], bisect_left(FINE_BOUNDS, seconds)
+            timings.durations[bucket] = timings.durations.get(bucket, 0) + number
             headers = first.message.headers
             # Only a first start counts: if the event was rescheduled, then only by its queue's limits.
             if not headers or h.number(headers, h.GENERATION) == h.number(headers, h.PUT_OFF):
                 waited = max(0.0, now - number * seconds - first.message.published)
                 counts.waited += number * waited
                 counts.waits[bisect_left(BOUNDS, waited)] += number
+                bucket = bisect_left(FINE_BOUNDS, waited)
+                timings.waits[bucket] = timings.waits.get(bucket, 0) + number
         for event in events:
             if h.NAME in event.message.headers and (name := h.name_of(event.message.headers)):
                 named = outcomes_of(self._named[first.queue], name)
@@ -73,11 +91,14 @@ class Metrics:
             named = outcomes_of(self._named[event.queue], name)
             setattr(named, outcome, getattr(named, outcome) + 1)
 
-    def take_counts(self) -> MetricsRecord | None:
-        """Returns the counts as a record and resets them. Returns None if there are none, or if they were already
-        taken in this minute."""
-        now = time.time()
-        if not (self.counts or self.failures) or now // 60 <= self.minute:
+    def take_counts(
+        self, backlog: dict[str, Backlog] | None = None, now: float | None = None
+    ) -> MetricsRecord | None:
+        """Returns a record of the counts and ``backlog``, and resets the counts. Returns None if nothing was counted
+        and nothing waits, or if the counts were already taken in this minute."""
+        now, backlog = now or time.time(), backlog or {}
+        has_backlog = any(each.ready or each.prefetched for each in backlog.values())
+        if not (self.counts or self.failures or has_backlog) or now // 60 <= self.minute:
             return None
         self.minute = int(now // 60)
         taken = self.counts, dict(self._named)
@@ -86,15 +107,18 @@ class Metrics:
             queue: to_store(its.report(time.monotonic(), self.release)) for queue, its in self.failures.items()
         }
         self.failures = {}
+        timings, self._timings = self._timings, defaultdict(Timings)
         at = now - APPEND_INTERVAL  # within the past interval
-        return MetricsRecord(socket.gethostname(), os.getpid(), at, *taken, release=self.release, failures=failures)
+        return MetricsRecord(socket.gethostname(), os.getpid(), at, *taken, self.release, failures, timings, backlog)
 
 
 class MetricsWriter:
     """Appends the metrics to the stream. While the broker is unavailable, one record is kept for a retry, and
-    counting continues into the next."""
+    counting continues into the next. ``reports`` returns the state of the queues whose backlog is recorded."""
 
-    def __init__(self, broker: Broker, metrics: Metrics) -> None:
+    def __init__(self, broker: Broker, metrics: Metrics, reports: Callable[[], list[WorkerReport]] = list) -> None:
+        self._reports = reports
+        self._measured = 0.0  # when the backlog was last measured, in minutes since the epoch
         self._broker = broker
         self._metrics = metrics
         self._waiting: list[Message] = []
@@ -106,18 +130,28 @@ class MetricsWriter:
         while True:
             await asyncio.sleep(APPEND_INTERVAL)
             if not self._waiting and time.monotonic() >= self._free_at:
-                self._take()
+                self._take(time.time(), await self._backlog())  # a slow broker must not change the record's minute
             await self._append()
 
     async def finish(self) -> None:
         """Appends the remaining metrics at shutdown, unless the broker is unavailable."""
         self._metrics.minute = 0
         if not self._failing:
-            self._take()
+            self._take(time.time(), {})
             await self._append()
 
-    def _take(self) -> None:
-        if (record := self._metrics.take_counts()) is not None:
+    async def _backlog(self) -> dict[str, Backlog]:
+        """Measures the backlog if a record is due. Without counts, it does so only once a minute."""
+        minute, counts = time.time() // 60, self._metrics.counts
+        if minute <= self._metrics.minute or (minute == self._measured and not counts):
+            return {}
+        self._measured = minute
+        return await measure_backlog(self._broker, self._reports(), counts)
+
+    def _take(self, now: float, backlog: dict[str, Backlog]) -> None:
+        if (record := self._metrics.take_counts(backlog, now)) is not None:
+            if len(msgspec.json.encode(record)) > 55 * BYTES_A_SECOND:
+                record.timings = {}  # coarser percentiles are better than a record that delays the next one
             message = Message(new_id(), msgspec.json.encode(record), {}, time.time())
             self._waiting.append(message)
             self._free_at = time.monotonic() + len(message.body) / BYTES_A_SECOND

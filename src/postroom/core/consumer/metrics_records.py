@@ -13,6 +13,12 @@ METRICS: Final = "metrics.stream"
 BOUNDS: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3600.0)
 """The upper bounds of the histogram buckets, in seconds. A final bucket counts longer durations."""
 
+FINE_BOUNDS: Final = (
+    *(step / scale for scale in (1000, 100, 10, 1) for step in (1, 1.5, 2, 3, 5, 7)),
+    *(10, 15, 20, 30, 45, 60, 100, 120, 180, 300, 420, 600, 1000, 1200, 1800, 2700, 3600),
+)
+"""The same for ``Timings``. They include ``BOUNDS``. Records refer to them by index, so they must not change."""
+
 MAX_NAMES: Final = 200
 """How many names of events are counted for a queue. Further ones are counted together, as ``OTHER_NAMES``."""
 OTHER_NAMES: Final = "(other)"
@@ -75,9 +81,24 @@ def outcomes_of(named: dict[str, Outcomes], name: str) -> Outcomes:
     return named[name]
 
 
+class Timings(Struct, array_like=True):
+    """The histograms of ``Counts`` with finer buckets, for percentiles. The keys are indexes of ``FINE_BOUNDS``."""
+
+    durations: dict[int, int] = {}
+    waits: dict[int, int] = {}
+
+
+class Backlog(Struct, frozen=True, array_like=True):
+    """A queue's waiting events: those ``ready`` in the broker, and those that one consumer has prefetched."""
+
+    ready: int = 0
+    prefetched: int = 0
+
+
 class MetricsRecord(Struct, omit_defaults=True):
     """An entry of ``metrics.stream``. ``at`` is a Unix time within the minute that the entry covers. ``named`` counts
-    the events that have a name once more, by queue and name."""
+    the events that have a name once more, by queue and name. Release 92c4fb24 and earlier neither write nor read
+    ``timings`` and ``backlog``."""
 
     host: str
     pid: int
@@ -86,3 +107,5 @@ class MetricsRecord(Struct, omit_defaults=True):
     named: dict[str, dict[str, Outcomes]] = {}
     release: str = ""
     failures: dict[str, FailureReport] = {}  # by queue, so that its problems outlive the consumer
+    timings: dict[str, Timings] = {}
+    backlog: dict[str, Backlog] = {}

@@ -158,6 +158,7 @@ class Status:
             disks=self._disks,
             payloads=self._payloads(queue, {its.event for its in running}),
             history=self._log.history_progress(),
+            batched=self._batched(queue) if running and queue.is_batch else 0,
             occupants=[] if running else self._occupants(queue, by_queue),
             orphans=len(queue.orphans),
             commonest_name=self._commonest_name(queue, running),
@@ -177,6 +178,10 @@ class Status:
     def _commonest_name(self, queue: QueueState, running: list[Running]) -> KeyShare | None:
         waiting = (name_of(event.delivery.message.headers) for event in islice(queue.waiting, MAX_RUNNING))
         return busiest(Counter([*waiting, *(each.name for each in running)]))
+
+    def _batched(self, queue: QueueState) -> int:
+        batches = (batch for executor in self._executors.all if executor.ready for batch in executor.running())
+        return sum(len(batch) - 1 for batch in batches if batch and batch[0].delivery.queue == queue.name)
 
     def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
         messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()

@@ -2,37 +2,60 @@
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
+from django.http import HttpRequest
 from msgspec import Struct
 
 from postroom.base.formatting import count, span
-from postroom.operate.health import AttemptCounts, MetricsReader
+from postroom.operate.health import Interval, MetricsReader, percentile
+
+from .groups import Activity, IntervalsOf
 
 HEIGHT: Final = 100
 """The height of a chart's coordinate system, in which each interval is 1 wide."""
 MAX_MARKS: Final = 12
 """How many releases are marked."""
-ROUND_TIMES: Final = (10, 20, 30, 60, 120, 240, 600, 1200, 1800, 3600, 7200, 14400, 43200, 86400)
+ROUND_TIMES: Final = (10, 20, 30, 60, 120, 240, 600, 1200, 1800, 3600)
 """The seconds at which an axis may end, if it does not end below 10."""
+PERCENTILES: Final = (50, 95, 99)
+LONGEST: Final = 3600
+"""The seconds above which the histograms do not tell times apart."""
 
 
 class Period(Struct, frozen=True):
-    """The time that the charts show. ``interval`` is the seconds of a bar, and ``tick`` those between two labels."""
+    """The range of the charts: ``length`` bars of ``interval`` seconds, with ``tick`` seconds between labels."""
 
     name: str
+    label: str
+    length: int
     interval: int
     tick: int
 
+    def intervals_of(self, history: MetricsReader) -> IntervalsOf:
+        read = history.last_day if self.name == "day" else history.last_hour
+        return lambda queue: read(queue)[-self.length :]
 
-PERIODS: Final = {"hour": Period("hour", 60, 900), "day": Period("day", 900, 6 * 3600)}
+
+PERIODS: Final = {
+    "15min": Period("15min", "15 minutes", 15, 60, 180),
+    "hour": Period("hour", "hour", 60, 60, 900),
+    "day": Period("day", "day", 96, 900, 6 * 3600),
+}
 
 
-def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]:
-    """Returns the charts of throughput, failures, duration and waiting time, with their common time axis, the marks
-    of the releases, and their values as the rows of a table. ``queue`` may be ``ALL_QUEUES``."""
-    steps = history.last_hour(queue) if period.name == "hour" else history.last_day(queue)
+def period_of(request: HttpRequest) -> Period:
+    return PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
+
+
+def charts(
+    history: MetricsReader, queue: str, period: Period, activity: Activity, backlog: Sequence[int | None] = ()
+) -> dict[str, Any]:
+    """Returns the charts of the backlog, if it is given, and of throughput, failures, duration and waiting time, with
+    their common time axis, the marks of the releases, and their values as the rows of a table. ``queue`` may be
+    ``ALL_QUEUES``."""
+    steps = activity.intervals
     start = (time.time() // period.interval - len(steps) + 1) * period.interval
     starts = [start + place * period.interval for place in range(len(steps))]
     deployed = [its for its in history.releases(queue) if its.name and its.deployed]
@@ -41,13 +64,15 @@ def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]
         " ".join([_clock(each), *(f"(release {name})" for at, name in releases if 0 <= at - each < period.interval)])
         for each in starts
     ]
+    failed, dead = [step.failed for step in steps], [step.buried for step in steps]
+    dropped, whole = [step.dropped for step in steps], Interval.combined(steps)
+    throughput = {"succeeded": activity.succeeded, "failed": [step.failed_or_buried for step in steps]}
     drawn = [
-        _bars(
-            "Throughput", steps, lambda step: step.finished, lambda step: step.failed_or_buried, "finished", "failed"
-        ),
-        _bars("Failures", steps, lambda step: step.failed, lambda step: step.buried, "to be retried", "buried"),
-        _line("Duration", [(step.consumed, step.seconds) for step in steps]),
-        _line("Waiting time", [(step.starts, step.waited) for step in steps]),
+        *([_backlog(backlog)] if backlog else []),
+        _bars("Throughput", throughput | ({"dropped or expired": dropped} if any(dropped) else {})),
+        _failures(failed, dead),
+        _times("Duration", [(step.consumed, step.seconds, step.durations) for step in steps], whole.durations),
+        _times("Waiting time", [(step.starts, step.waited, step.waits) for step in steps], whole.waits),
     ]
     width = 100 / len(steps)
     for chart in drawn:
@@ -55,32 +80,33 @@ def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]
             (f"{place * width:.2f}", f"{label}: {value}")
             for place, (label, value) in enumerate(zip(labels, chart["values"], strict=True))
         ]
-    rows = zip(steps, labels, *(chart["values"] for chart in drawn), strict=True)
+    rows = zip(steps, backlog or [0] * len(steps), labels, *(chart["values"] for chart in drawn), strict=True)
     return {
         "period": period.name,
+        "label": period.label,
+        "zone": time.strftime("%Z"),
         "all": drawn,
         "steps": len(steps),
         "width": f"{width:.3f}",
         "ticks": [
             (f"{place * width:.2f}", _clock(each))
             for place, each in enumerate(starts)
-            if (each + time.localtime(each).tm_gmtoff) % period.tick == 0 and 2 < place < len(steps) - 2
+            if (each + time.localtime(each).tm_gmtoff) % period.tick == 0 and 4 < place * width < 96
         ],
         "marks": _marks([((at - start) / period.interval * width, name) for at, name in releases[-MAX_MARKS:]]),
-        "rows": [row for step, *row in rows if step.finished or step.failed_or_buried][::-1],
+        "rows": [row for step, waiting, *row in rows if waiting or step.finished or step.failed_or_buried][::-1],
         "problem": history.problem,
         "reading": not history.wait(0),
     }
 
 
-def sparkline(steps: Sequence[AttemptCounts]) -> dict[str, Any]:
-    """Returns the SVG paths of the small chart in a queue's row: stacked finished and failed attempts, with one bar
-    for two intervals."""
-    pairs = list(zip(steps[::2], steps[1::2], strict=True))  # it is too narrow for a bar a minute
-    lower = [one.finished + other.finished for one, other in pairs]
-    upper = [one.failed_or_buried + other.failed_or_buried for one, other in pairs]
-    most = max(map(sum, zip(lower, upper, strict=True)), default=0)
-    return {"steps": len(pairs), **_stacked(lower, upper, most)}
+def sparkline(activity: Activity) -> dict[str, Any]:
+    """Returns the SVG paths of the small chart in a queue's row: stacked successes and failures. It is narrow, so one
+    bar stands for two intervals."""
+    series = activity.succeeded, [step.failed_or_buried for step in activity.intervals]
+    pairs = [[sum(pair) for pair in zip(each[::2], each[1::2], strict=True)] for each in series]
+    succeeded, failed = _stacked(pairs, max(map(sum, zip(*pairs, strict=True))))
+    return {"steps": len(pairs[0]), "succeeded": succeeded, "failed": failed}
 
 
 def short_span(seconds: float | None) -> str:
@@ -92,69 +118,102 @@ def short_span(seconds: float | None) -> str:
     return span(seconds)
 
 
-def _bars(
-    title: str,
-    steps: Sequence[AttemptCounts],
-    lower_of: Callable[[AttemptCounts], int],
-    upper_of: Callable[[AttemptCounts], int],
-    *words: str,
-) -> dict[str, Any]:
-    """Returns a bar chart that stacks ``upper_of`` on ``lower_of`` for each interval. The two ``words`` label the
-    lower and the upper count."""
-    lower, upper = [lower_of(step) for step in steps], [upper_of(step) for step in steps]
-    most = max(map(sum, zip(lower, upper, strict=True)))
+def _bars(title: str, series: dict[str, list[int]]) -> dict[str, Any]:
+    """Returns a chart of stacked bars. ``series`` has the counts by label, whose first word selects the colour."""
+    columns = list(zip(*series.values(), strict=True))
+    most = max(map(sum, columns))
     top = _round_up(max(most, 2))
+    styles = [f"bars of-{label.split()[0]}" for label in series]
     return {
         "title": title,
         "kind": title.lower(),
-        "legend": [("lower", f"{sum(lower):,} {words[0]}"), ("upper", f"{sum(upper):,} {words[1]}")],
+        "legend": [(style, f"{sum(series[label]):,} {label}") for style, label in zip(styles, series, strict=True)],
         "axis": [_short_count(top), _short_count(top / 2), "0"],
-        "values": [f"{one:,} {words[0]}, {other:,} {words[1]}" for one, other in zip(lower, upper, strict=True)],
+        "values": [", ".join(map("{:,} {}".format, column, series)) for column in columns],
         "empty": not most,
-        **_stacked(lower, upper, top),
+        "paths": list(zip(styles, _stacked(list(series.values()), top), strict=True)),
     }
 
 
-def _stacked(lower: Sequence[int], upper: Sequence[int], top: float) -> dict[str, str]:
-    """Returns the SVG paths of two stacked series, with a vertical line for each interval. ``top`` is the count at
-    the chart's full height. Even a single event is visible."""
-    below, above = [], []
-    for place, (one, other) in enumerate(zip(lower, upper, strict=True)):
-        middle = HEIGHT - (max(2.0, one / top * HEIGHT) if one else 0)
-        if one:
-            below.append(f"M{place}.5 {HEIGHT}V{middle:.1f}")
-        if other:
-            above.append(f"M{place}.5 {middle:.1f}v-{max(2.0, other / top * HEIGHT):.1f}")
-    return {"lower": "".join(below), "upper": "".join(above)}
+def _failures(failed: list[int], dead: list[int]) -> dict[str, Any]:
+    """Returns the chart of failed attempts. Its texts include the ``dead`` ones among them, as other numbers do."""
+    return _bars("Failures", {"failed": failed, "dead": dead}) | {
+        "legend": [("of-failed", f"{sum(failed) + sum(dead):,} failed"), ("of-dead", f"{sum(dead):,} of them dead")],
+        "values": [
+            f"{one + other:,} failed, {other:,} of them dead" for one, other in zip(failed, dead, strict=True)
+        ],
+    }
 
 
-def _line(title: str, times: Sequence[tuple[int, float]]) -> dict[str, Any]:
-    """Returns a chart of mean times, from each interval's number of events and their total seconds. The line has a
-    gap where no event was measured."""
-    means = [seconds / events if events else None for events, seconds in times]
-    events = sum(each for each, _ in times)
-    mean = sum(seconds for _, seconds in times) / events if events else None
-    most = max((each for each in means if each is not None), default=0.0)
-    top = _round_up(max(most, 0.002))
-    if most > 8:
-        top = next((each for each in ROUND_TIMES if each >= most), math.ceil(most / 172800) * 172800)
-    runs: list[list[str]] = [[]]
-    for place, each in enumerate(means):
-        if each is None:
-            runs.append([])
-        else:
-            runs[-1].append(f"{place}.5 {HEIGHT - each / top * HEIGHT:.1f}")
-    lines = [(f"M{'L'.join(run)}h0", run[0].partition(" ")[0]) for run in runs if run]
+def _backlog(backlog: Sequence[int | None]) -> dict[str, Any]:
+    """Returns the chart of the waiting events, in which the intervals without a measurement are shaded."""
+    known = [each or 0 for each in backlog]
+    chart = _bars("Backlog", {"ready": known})
+    gaps = "".join(f"M{place} 0h1V{HEIGHT}h-1Z" for place, each in enumerate(backlog) if each is None)
+    legend = [("of-ready", f"ready or prefetched: {count(backlog[-1])} now, peak {max(known):,}")]
+    return chart | {
+        "legend": [*legend, ("gap", "not known")] if gaps else legend,
+        "values": ["not known" if each is None else f"{each:,} ready or prefetched" for each in backlog],
+        "empty": False,
+        "paths": [("gap", gaps), *chart["paths"]],
+    }
+
+
+def _stacked(series: Sequence[Sequence[int]], top: float) -> list[str]:
+    """Returns the SVG paths of stacked series, with a vertical line for each interval. ``top`` is the count at the
+    chart's full height. Even a single event is visible."""
+    paths, bases = [], [float(HEIGHT)] * len(series[0])
+    for counts in series:
+        bars = []
+        for place, events in enumerate(counts):
+            if events:
+                height = max(2.0, events / top * HEIGHT)
+                bars.append(f"M{place}.5 {bases[place]:.1f}v-{height:.1f}")
+                bases[place] -= height
+        paths.append("".join(bars))
+    return paths
+
+
+def _times(title: str, times: Sequence[tuple[int, float, dict[int, int]]], whole: dict[int, int]) -> dict[str, Any]:
+    """Returns a chart of percentiles. ``times`` has each interval's number of events, their total seconds and their
+    histogram. ``whole`` is the histogram of the period."""
+    lines = {percent: [percentile(histogram, percent) for *_, histogram in times] for percent in PERCENTILES}
+    most = min(max(filter(None, lines[PERCENTILES[-1]]), default=0.0), LONGEST)
+    top = next(each for each in ROUND_TIMES if each >= most) if most > 8 else _round_up(max(most, 0.002))
     return {
         "title": title,
         "kind": "times",
-        "legend": [] if mean is None else [("lower", f"{short_span(mean)} on average")],
+        "legend": list(_percentiles(whole).items()),
         "axis": [short_span(top), short_span(top / 2), "0"],
-        "values": ["no events" if each is None else f"{short_span(each)} on average" for each in means],
-        "empty": mean is None,
-        "line": "".join(line for line, _ in lines),
-        "area": "".join(f"{line}V{HEIGHT}H{first}Z" for line, first in lines),
+        "values": [
+            ", ".join([*_percentiles(histogram).values(), f"mean {short_span(seconds / events)}"])
+            if events
+            else "no events"
+            for events, seconds, histogram in times
+        ],
+        "empty": not whole,
+        "paths": [(f"line p{percent}", _line(lines[percent], top)) for percent in reversed(PERCENTILES)],
     }
+
+
+def _percentiles(histogram: dict[int, int]) -> dict[str, str]:
+    """Returns texts such as ``p95 ≤ 2 s``, by the percentile's name. A histogram gives bounds, not exact values."""
+    return {
+        f"p{percent}": f"p{percent} {'>' if bound > LONGEST else '≤'} {short_span(min(bound, LONGEST))}"
+        for percent in PERCENTILES
+        if (bound := percentile(histogram, percent)) is not None
+    }
+
+
+def _line(values: Sequence[float | None], top: float) -> str:
+    """Returns the SVG path of a line, which has a gap where a value is None."""
+    runs: list[list[str]] = [[]]
+    for place, value in enumerate(values):
+        if value is None:
+            runs.append([])
+        else:
+            runs[-1].append(f"{place}.3 {HEIGHT - min(value / top, 1) * HEIGHT:.1f}h.4")
+    return "".join(f"M{'L'.join(run)}" for run in runs if run)
 
 
 def _marks(releases: Sequence[tuple[float, str]]) -> list[dict[str, str]]:

@@ -13,15 +13,18 @@ from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import Running, WorkerReport
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
-from postroom.operate.health import ListedQueue
+from postroom.operate.health import ALL_QUEUES, AttemptCounts, ListedQueue, MetricsReader
 
-from .events import preview
+from .calls import call_of, shown_queue
+from .groups import group_queues
 from .page import answer, may_change, may_see_payloads, page
+from .releases import outcome_numbers
 from .rows import BUSY_RATE
 from .watch import watch
 
 MAX_CONSUMERS: Final = 200
 MAX_RUNNING: Final = 100
+MAX_COMPARED: Final = 10
 MAX_QUEUES: Final = 6
 """How many of a consumer's queues are named."""
 
@@ -33,28 +36,42 @@ def consumers(request: HttpRequest) -> HttpResponse:
     if snapshot.away:
         raise PostroomError(snapshot.away)
     wanted = request.GET.get("queue", "")
-    states = [state for state in snapshot.listing.queues if wanted in ("", state.queue)]
+    group = group_queues(snapshot.listing.queues).get(wanted)
+    states = group.parts if group else [state for state in snapshot.listing.queues if wanted in ("", state.queue)]
     context = {
         "live": True,
         "wanted": wanted,
         "silenced": snapshot.listing.silenced,
-        **consumer_rows(states),
+        **consumer_rows(states, watch().history, group.queues if group else [wanted or ALL_QUEUES]),
         **running_events(states, request.user, MAX_RUNNING),
         "at": snapshot.at,
     }
     return answer(request, "consumers", f"Consumers of {wanted}" if wanted else "Consumers", context)
 
 
-def consumer_rows(queues: Sequence[ListedQueue]) -> dict[str, Any]:
+def consumer_rows(queues: Sequence[ListedQueue], history: MetricsReader, counted: Sequence[str]) -> dict[str, Any]:
     """Returns the template context with up to ``MAX_CONSUMERS`` rows for the consumers of these queues, and their
-    total number. Those that need attention come first."""
+    total number. Those that need attention come first. Attempts are counted for the queues in ``counted``."""
     by_consumer: defaultdict[str, list[WorkerReport]] = defaultdict(list)
     for state in queues:
         for report in state.reports:
             by_consumer[report.consumer].append(report)
     rows = [_consumer(name, reports) for name, reports in by_consumer.items()]
-    rows.sort(key=lambda row: (row["level"] in ("ok", "neutral"), row["host"], row["name"]))
+    if history.wait(0):
+        hour = {(host, f"pid {pid}"): its for (host, pid), its in history.hour_by_consumer(counted).items()}
+        for row in rows:
+            row["hour"] = outcome_numbers(hour.get((row["host"], row["process"]), AttemptCounts()))
+    rows.sort(key=lambda row: (row["level"] in ("running", "neutral"), row["host"], row["name"]))
     return {"consumers": rows[:MAX_CONSUMERS], "consumer_count": len(rows)}
+
+
+def failures_by_consumer(history: MetricsReader, queues: Sequence[str]) -> list[dict[str, Any]]:
+    """Returns rows for the consumers of the last hour, including stopped ones, with the most failures first. Returns
+    nothing if no attempt has failed."""
+    hour = history.hour_by_consumer(queues)
+    rows = [{"host": host, "pid": pid, **outcome_numbers(its)} for (host, pid), its in hour.items()]
+    rows.sort(key=lambda row: (-row["failed"], -row["attempts"]))
+    return rows[:MAX_COMPARED] if rows and rows[0]["failed"] else []
 
 
 def running_events(queues: Sequence[ListedQueue], user: Any, most: int) -> dict[str, Any]:
@@ -69,7 +86,7 @@ def _consumer(name: str, reports: list[WorkerReport]) -> dict[str, Any]:
     executors = {each.pid: each for report in reports for each in report.processes}.values()
     sizes = [each.memory for each in executors if each.memory is not None]
     remarks = sorted({report.problem for report in reports if report.problem})
-    running = sum(len(report.running) for report in reports)
+    running = sum(report.started for report in reports)
     rate = sum(report.rate for report in reports)
     if remarks:
         level, status = "critical", "cannot consume"
@@ -78,8 +95,9 @@ def _consumer(name: str, reports: list[WorkerReport]) -> dict[str, Any]:
     elif any(each.growth for each in executors):
         level, status = "warning", "memory grows"
     else:
-        level, status = ("ok", "working") if running or rate >= BUSY_RATE else ("neutral", "idle")
-    queues = [report.queue for report in sorted(reports, key=lambda each: (-each.done, each.queue))]
+        level, status = ("running", "active") if running or rate >= BUSY_RATE else ("neutral", "idle")
+    busiest = sorted(reports, key=lambda each: (-each.done, each.queue))
+    queues = list(dict.fromkeys(shown_queue(report.queue) for report in busiest))
     process, _, host = name.rpartition(" on ")  # such as "consumer mails (pid 7) on web-1"
     return {
         "name": name,
@@ -93,7 +111,7 @@ def _consumer(name: str, reports: list[WorkerReport]) -> dict[str, Any]:
         "more_queues": len(queues[MAX_QUEUES:]),
         "up": max(report.up for report in reports),
         "running": running,
-        "done": sum(report.done for report in reports),
+        "prefetched": sum(report.prefetched for report in reports),
         "rate": per_second(rate),
         "memory": _megabytes(sum(sizes) if sizes else None),
         "executors": [
@@ -120,8 +138,7 @@ def _running_event(its: Running, report: WorkerReport, user: Any) -> dict[str, A
     return {
         "queue": report.queue,
         "event": its.event,
-        "name": its.name,
-        "payload": preview(report.payloads.get(its.event, "").encode()) if payloads else "",
+        "call": call_of(report.queue, its.name, report.payloads.get(its.event, "").encode(), payloads),
         "host": report.consumer.rpartition(" on ")[2],
         "executor": its.executor,
         "seconds": its.seconds,

@@ -3,16 +3,18 @@
 from typing import Final
 
 from django.http import HttpRequest, HttpResponse
-from msgspec import structs
 
 from postroom.base.formatting import count
 from postroom.base.policy.checks import SEVERITY
-from postroom.operate.health import ALL_QUEUES, AttemptCounts, ListedQueue
+from postroom.base.problem import Problem
+from postroom.operate.health import ALL_QUEUES
 
-from .chart import PERIODS, charts
+from .chart import charts, period_of
 from .consumers import running_events
+from .groups import QueueGroup, group_queues, total_activity
+from .numbers import Links, Number, delayed_note, event_numbers, hour_numbers
 from .page import answer, page
-from .rows import Links, Number, event_numbers, hour_numbers, problem_list, queue_row, verdict, worst_by_queue
+from .rows import problem_list, queue_row, verdict, worst_by_group
 from .watch import Snapshot, watch
 
 MAX_QUEUES: Final = 100
@@ -26,11 +28,11 @@ def overview(request: HttpRequest) -> HttpResponse:
     snapshot, history, links = watch().snapshot.get(), watch().history, Links()
     wanted = request.GET.get("find", "").strip()
     states = snapshot.listing.queues
-    matching = [state for state in _ranked(snapshot) if wanted.casefold() in state.queue.casefold()]
-    worst = worst_by_queue(snapshot.problems)
-    totals = event_numbers(states, "", links)
-    if (delayed := snapshot.listing.delayed_together) is not None:  # RabbitMQ counts them only for all queues
-        totals[2] = structs.replace(totals[2], text=count(delayed), level="")
+    groups = list(group_queues(states).values())
+    worst, period = worst_by_group(snapshot.problems, groups), period_of(request)
+    matching = [group for group in _ranked(groups, worst, snapshot) if wanted.casefold() in group.name.casefold()]
+    has_flows = any(group.is_flow for group in groups)
+    totals = event_numbers(None, snapshot, links, has_flows)
     consumers = len({report.consumer for state in states for report in state.reports})
     known = None if snapshot.listing.silenced else consumers
     context = {
@@ -42,25 +44,27 @@ def overview(request: HttpRequest) -> HttpResponse:
         "find": wanted,
         "found": len(matching),
         "now": [*totals, Number("Consumers", count(known), links.to("consumers"))],
-        "hour": hour_numbers(
-            AttemptCounts.total(history.last_hour(ALL_QUEUES)) if history.wait(0) else None, "", links
-        ),
-        "queues": [queue_row(each, worst.get(each.queue), history, links) for each in matching[:MAX_QUEUES]],
-        "charts": charts(history, ALL_QUEUES, PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])),
+        "hour": hour_numbers(total_activity(groups, history.last_hour) if history.wait(0) else None, "", links),
+        "delayed_note": delayed_note(states, snapshot),
+        "queues": [
+            queue_row(each, worst.get(each.name), snapshot, history, links, has_flows)
+            for each in matching[:MAX_QUEUES]
+        ],
+        "charts": charts(history, ALL_QUEUES, period, total_activity(groups, period.intervals_of(history))),
         **running_events(states, request.user, MAX_RUNNING),
         "at": snapshot.at,
     }
-    return answer(request, "overview", "Queues", context)
+    return answer(request, "overview", "Overview", context)
 
 
-def _ranked(snapshot: Snapshot) -> list[ListedQueue]:
+def _ranked(groups: list[QueueGroup], worst: dict[str, Problem], snapshot: Snapshot) -> list[QueueGroup]:
     """Sorts the queues: those with problems first, then those with a backlog, then the busiest of the last hour. The
     order does not depend on numbers that change each second, so that rows do not jump."""
-    severity = {queue: SEVERITY.index(its.level) for queue, its in worst_by_queue(snapshot.problems).items()}
+    severity = {name: SEVERITY.index(its.level) for name, its in worst.items()}
 
-    def rank(state: ListedQueue) -> tuple[int, bool, int, bool, str]:
-        ready = state.figures.ready if state.figures else 0
-        attempts = snapshot.attempts.get(state.queue, 0)
-        return -severity.get(state.queue, 0), ready < BACKLOG, -attempts, not ready, state.queue
+    def rank(group: QueueGroup) -> tuple[int, bool, int, bool, str]:
+        ready = sum(part.figures_or_empty.ready for part in group.parts)
+        attempts = sum(snapshot.attempts.get(queue, 0) for queue in group.queues)
+        return -severity.get(group.name, 0), ready < BACKLOG, -attempts, not ready, group.name
 
-    return sorted(snapshot.listing.queues, key=rank)
+    return sorted(groups, key=rank)

@@ -13,12 +13,15 @@ from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate import require_queue
 from postroom.operate.events import flow_queue_of_signals, purge_queue, steps_queue_of_flow, stop_running_event
+from postroom.operate.health import MetricsReader
 
-from .chart import PERIODS, charts
-from .consumers import consumer_rows, running_events
+from .chart import Period, charts, period_of
+from .consumers import consumer_rows, failures_by_consumer, running_events
+from .groups import QueueGroup, activity_of, group_queues
+from .numbers import Links, delayed_note
 from .page import answer, page, record
 from .releases import outcome_numbers, release_rows
-from .rows import Links, problem_list, queue_row, worst_by_queue
+from .rows import problem_list, queue_row, worst_by_group
 from .watch import watch
 
 MAX_RUNNING: Final = 20
@@ -37,27 +40,49 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
     states = {each.queue: each for each in snapshot.listing.queues}
     if (state := states.get(queue)) is None:
         raise Http404(f"there is no queue {queue!r}")
-    problems = [problem for problem in snapshot.problems if problem.queue == queue]
+    groups, period = group_queues(snapshot.listing.queues), period_of(request)
+    group = groups.get(queue, QueueGroup([state]))
+    activity = activity_of(group, period.intervals_of(history))
+    problems = [problem for problem in snapshot.problems if problem.queue in group.queues]
     # What could not be read for any queue may hide a problem of this one.
     problems += [each for each in snapshot.problems if not each.queue and each.level is Level.UNKNOWN]
     by_name = history.today_by_name().get(queue, {})
+    row = queue_row(group, worst_by_group(problems, [group]).get(queue), snapshot, history, links, group.is_flow)
     context = {
         "live": True,
-        "row": queue_row(state, worst_by_queue(problems).get(queue), history, links),
+        "row": row,
+        "delayed_note": delayed_note(group.parts, snapshot),
+        "flow_parts": group.queues[1:],
+        "by_consumer": failures_by_consumer(history, group.queues),
         "paused": state.figures and state.figures.paused,
         "verdict": counted(len(problems), "problem") if problems else "No problems",
         **problem_list(problems, request.user),
-        "charts": charts(history, queue, PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])),
+        "charts": charts(history, queue, period, activity, _backlog(group, history, period)),
         "releases": release_rows(history, queue),
         "by_name": [{"name": name, **outcome_numbers(its)} for name, its in by_name.items()],
         "silenced": snapshot.listing.silenced,
-        **consumer_rows([state]),
-        **running_events([state], request.user, MAX_RUNNING),
+        **consumer_rows(group.parts, history, group.queues),
+        **running_events(group.parts, request.user, MAX_RUNNING),
         "has_flow": steps_queue_of_flow(queue) in states,
         "flow_queue": flow_queue_of_signals(queue) if flow_queue_of_signals(queue) in states else "",
         "at": snapshot.at,
     }
+    if row["status"] == "no consumers" and not problems:
+        context |= {
+            "verdict": "This queue has no consumers. Its events wait until one starts.",
+            "level": row["level"],
+        }
     return answer(request, "queue", queue, context, queue)
+
+
+def _backlog(group: QueueGroup, history: MetricsReader, period: Period) -> list[int | None]:
+    """Returns the backlog in each interval, or None where it is unknown. The last value is the current one."""
+    measured = zip(*(history.backlog(queue, day=period.name == "day") for queue in group.queues), strict=True)
+    backlog = [None if set(parts) == {None} else sum(filter(None, parts)) for parts in measured]
+    if not any(part.error for part in group.parts):
+        prefetched = sum(report.prefetched for part in group.parts for report in part.reports)
+        backlog[-1] = prefetched + sum(part.figures_or_empty.ready for part in group.parts)
+    return backlog[-period.length :]
 
 
 def _change(request: HttpRequest, queue: str) -> HttpResponse:

@@ -32,10 +32,10 @@ def release_rows(history: MetricsReader, queue: str) -> list[dict[str, Any]]:
 
 
 def outcome_numbers(its: AttemptCounts) -> dict[str, Any]:
-    """Returns the numbers of finished and failed attempts, the share of the latter, and the mean duration."""
+    """Returns the numbers of attempts and failures, the failure rate, and the mean duration."""
     share = its.failed_or_buried / (its.finished + its.failed_or_buried or 1)
     return {
-        "finished": its.finished,
+        "attempts": its.finished + its.failed_or_buried,
         "failed": its.failed_or_buried,
         "share": "under 0.1 %" if 0 < share < 0.001 else f"{share * 100:.1f} %",
         "mean": short_span(its.mean_duration),

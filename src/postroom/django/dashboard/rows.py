@@ -3,22 +3,23 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
-from urllib.parse import quote
 
 from django.apps import apps
 from django.conf import settings
 from django.urls import reverse
 from django.utils.html import format_html_join
-from msgspec import Struct, structs
+from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, count, counted, span
+from postroom.base.formatting import count, counted, span
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.extend import settings as current_settings
-from postroom.operate.health import AttemptCounts, ListedQueue, MetricsReader
+from postroom.operate.health import MetricsReader
 
-from .chart import short_span, sparkline
+from .chart import sparkline
+from .groups import QueueGroup, activity_of
+from .numbers import Links, event_numbers, hour_numbers, number
 from .page import may_see_payloads, shown
 from .releases import slower_since
 from .remedies import needs_command, remedies
@@ -29,30 +30,10 @@ OF_A_KIND: Final = 4
 MAX_MORE: Final = 50
 MAX_ERRORS: Final = 3
 BUSY_RATE: Final = 0.1
-"""The events per second from which a queue or a consumer counts as working, also between two events."""
+"""The events per second from which a queue or a consumer counts as active, also between two events."""
 
 _CELL: Final = '<td class="number {3}" data-name="{0}"><a href="{2}">{1}</a></td>'
-"""A ``Number`` in a queue's row. A template would take several times as long for a page's 900 cells."""
-
-
-class Number(Struct, frozen=True):
-    """A number with its name, and the address of the page that lists what it counts. ``level`` is a CSS class."""
-
-    name: str
-    text: str
-    address: str
-    level: str = ""
-
-
-class Links:
-    """The addresses that numbers link to. A page has hundreds of them, so each view is reversed only once."""
-
-    def __init__(self) -> None:
-        self._views = {name: reverse(f"postroom:{name}") for name in ("search", "finished", "dead", "consumers")}
-
-    def to(self, view: str, **query: str) -> str:
-        given = "&".join(f"{name}={quote(value, safe='')}" for name, value in query.items() if value)
-        return f"{self._views[view]}?{given}" if given else self._views[view]
+"""A ``Number`` in a queue's row. A template would take several times as long for a page's 1,100 cells."""
 
 
 def verdict(snapshot: Snapshot) -> str:
@@ -86,74 +67,67 @@ def problem_list(problems: Sequence[Problem], user: Any) -> dict[str, Any]:
     }
 
 
-def worst_by_queue(problems: Sequence[Problem]) -> dict[str, Problem]:
-    return {problem.queue: problem for problem in reversed(problems)}
+def worst_by_group(problems: Sequence[Problem], groups: Iterable[QueueGroup]) -> dict[str, Problem]:
+    """Returns the worst problem of each group that has one, by the group's name."""
+    names = {queue: group.name for group in groups for queue in group.queues}
+    return {names[problem.queue]: problem for problem in reversed(problems) if problem.queue in names}
 
 
-def queue_row(state: ListedQueue, problem: Problem | None, history: MetricsReader, links: Links) -> dict[str, Any]:
-    """Returns a queue's row. ``problem`` is its worst one."""
-    figures, queue = state.figures, state.queue
-    if problem is not None:
-        level, status = problem.level.name.lower(), _label(problem)
-    elif state.error is not None:
-        level, status = "unknown", "not known"
-    elif figures is None:
-        level, status = "neutral", "not used yet"
-    elif figures.paused:
-        level, status = "warning", "paused"
-    elif figures.ready and not figures.consumers and not figures.in_hand:
-        level, status = "neutral", "waiting"
-    else:
-        busy = figures.ready or figures.in_hand or state.put_off or (figures.rate or 0.0) >= BUSY_RATE
-        level, status = ("ok", "working") if busy else ("neutral", "idle")
-    steps = history.last_hour(queue)
-    ready = links.to("search", queue=queue, state="ready")
-    oldest = figures.oldest if figures and figures.ready else None
-    clear = state.clear if figures and (figures.ready or state.put_off) else None
-    now = event_numbers([state], queue, links)
-    now += [_number("Oldest", span(oldest), ready), _number("To clear", span(clear), ready)]
-    hour = hour_numbers(AttemptCounts.total(steps) if history.wait(0) else None, queue, links)
+def queue_row(
+    group: QueueGroup,
+    problem: Problem | None,
+    snapshot: Snapshot,
+    history: MetricsReader,
+    links: Links,
+    sleeping: bool,
+) -> dict[str, Any]:
+    """Returns the row of a queue or a flow. ``problem`` is its worst one. ``sleeping``: whether the row has the
+    number of sleeping flows."""
+    queue, parts, main = group.name, group.parts, group.parts[0]
+    level, status = _status(group) if problem is None else (problem.level.name.lower(), _label(problem))
+    activity = activity_of(group, history.last_hour)
+    behind = [part for part in parts if part.figures_or_empty.ready or part.put_off]
+    oldest = max(filter(None, (part.figures_or_empty.oldest for part in behind)), default=None)
+    clear = max(filter(None, (part.clear for part in behind)), default=None)
+    consumers = None if main.error else main.figures_or_empty.consumers
+    now = event_numbers(group, snapshot, links, sleeping)
+    now.append(number("Consumers", count(consumers), links.to("consumers", queue=queue)))
+    now.append(number("Oldest", span(oldest), now[0].address))
+    hour = hour_numbers(activity if history.wait(0) else None, queue, links)
+    postponed = sum(part.put_off for part in parts)
     return {
         "name": queue,
+        "is_flow": group.is_flow,
         "address": reverse("postroom:queue", args=[queue]),
         "level": level,
         "status": status,
         "now": now,
         "hour": hour,
         "cells": format_html_join("", _CELL, map(structs.astuple, now + hour)),
-        "chart": sparkline(steps),
+        "chart": sparkline(activity),
         "slower": slower_since(history, queue),
-        "postponed": counted(state.put_off, "postponed event") if state.put_off else "",
-        "waiting_flows": counted(state.waiting_flows, "waiting flow") if state.waiting_flows else "",
+        "clear": span(clear) if clear and clear >= 1 else "",
+        "prefetched": sum(report.prefetched for part in parts for report in part.reports),
+        "postponed": counted(postponed, "postponed event") if postponed else "",
+        "waiting_flows": counted(main.waiting_flows, "waiting flow") if main.waiting_flows else "",
     }
 
 
-def event_numbers(states: Sequence[ListedQueue], queue: str, links: Links) -> list[Number]:
-    """Returns how many events these queues have in each state. A sum is unknown if one of its parts is."""
-    figures = [None if state.error else state.figures_or_empty for state in states]
-
-    def total(field: str) -> str:
-        return count(_sum(getattr(each, field, None) for each in figures))
-
-    return [
-        _number("Ready", total("ready"), links.to("search", queue=queue, state="ready")),
-        _number("In hand", total("in_hand"), links.to("search", queue=queue, state="running")),
-        _number("Delayed", total("delayed"), links.to("search", queue=queue, state="delayed")),
-        _number("Dead", total("dead"), links.to("dead", queue=queue), "critical"),
-    ]
-
-
-def hour_numbers(hour: AttemptCounts | None, queue: str, links: Links) -> list[Number]:
-    """Returns the numbers of the last hour. ``hour`` is None while the metrics are not read."""
-    attempts = links.to("finished", queue=queue)
-    good, bad, mean = (
-        (None, None, None) if hour is None else (hour.finished, hour.failed_or_buried, hour.mean_duration)
-    )
-    return [
-        _number("Finished", count(good), attempts),
-        _number("Failed", count(bad), links.to("finished", queue=queue, outcome="failed")),
-        _number("Duration", short_span(mean), attempts),
-    ]
+def _status(group: QueueGroup) -> tuple[str, str]:
+    """Returns the CSS class and the label of a group that has no problem."""
+    figures = [part.figures for part in group.parts if part.figures]
+    if any(part.error is not None for part in group.parts):
+        return "unknown", "not known"
+    if not figures:
+        return "neutral", "not used yet"
+    if any(each.paused for each in figures):
+        return "warning", "paused"
+    if any(each.ready and not each.consumers for each in figures):
+        return "warning", "no consumers"
+    if not any(each.consumers for each in figures):
+        return "neutral", "no consumers"
+    is_busy = any(each.ready or each.in_hand or (each.rate or 0.0) >= BUSY_RATE for each in figures)
+    return ("running", "active") if is_busy or any(part.put_off for part in group.parts) else ("neutral", "idle")
 
 
 def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
@@ -173,15 +147,6 @@ def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
         "remedies": offered,
         "command": _as_typed(problem.remedy) if needs_command(problem, offered) else "",
     }
-
-
-def _number(name: str, text: str, address: str, level: str = "") -> Number:
-    return Number(name, text, address, "none" if text in ("0", UNKNOWN) else level)
-
-
-def _sum(numbers: Iterable[int | None]) -> int | None:
-    known = list(numbers)
-    return None if None in known else sum(filter(None, known))
 
 
 def _label(problem: Problem) -> str:

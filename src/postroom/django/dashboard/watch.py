@@ -14,7 +14,14 @@ from postroom.base.problem import Problem
 from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate import describe_import_error
-from postroom.operate.health import MetricsReader, ProblemFinder, QueueListing, list_queues
+from postroom.operate.health import (
+    DelayedCounter,
+    DelayedCounts,
+    MetricsReader,
+    ProblemFinder,
+    QueueListing,
+    list_queues,
+)
 
 from .background import Refreshed
 from .dead_letters import DeadLetters
@@ -32,7 +39,7 @@ PAGE_TIMEOUT: Final = 0.2
 class Snapshot(Struct, frozen=True):
     """The state of all queues. ``away``: why the broker is unavailable; then ``listing`` is empty. ``problems``:
     the worst first. ``attempts``: how many each queue had in the last hour. ``at``: the local time of day.
-    ``not_checked``: what the problems cannot cover."""
+    ``not_checked``: what the problems cannot cover. ``delayed``: the delayed events by queue, where known."""
 
     away: str
     listing: QueueListing
@@ -40,6 +47,7 @@ class Snapshot(Struct, frozen=True):
     attempts: dict[str, int]
     at: str
     not_checked: str = ""
+    delayed: dict[str, DelayedCounts] = {}
 
 
 class Watch:
@@ -52,6 +60,7 @@ class Watch:
         self.dead = DeadLetters(broker)
         self._workers: Problem | None = _load_workers()
         self._finder = ProblemFinder(broker)
+        self._delayed = DelayedCounter(broker)
         self._finding = threading.Lock()
 
     def forget(self, queue: str) -> None:
@@ -68,6 +77,7 @@ class Watch:
         try:
             with self._finding:  # after ``forget``, two reads may overlap
                 problems = self._finder.find(None if away else listed)
+                delayed = self._delayed.count(listed.queues)
         finally:
             connections.close_all()  # this thread's, which may have counted flows
         if away and not any(each.state is CheckState.NO_BROKER for each in problems):
@@ -75,7 +85,9 @@ class Watch:
         if self._workers is not None:
             problems.insert(0, self._workers)
         gaps = "" if problems else self._finder.not_checked()
-        return Snapshot(away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S"), gaps)
+        return Snapshot(
+            away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S %Z"), gaps, delayed
+        )
 
 
 _watch: Watch | None = None

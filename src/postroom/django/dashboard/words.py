@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.states import EventState
+from postroom.operate.health import is_retry
 
 if TYPE_CHECKING:
     from postroom.operate.events import SearchHit
@@ -26,7 +27,7 @@ def word(state: str) -> str:
 def state_of(hit: "SearchHit") -> str:
     """Returns the word for the state of an event that was found. For a delayed event, it says why the event waits."""
     if hit.state == EventState.DELAYED:
-        if hit.attempt > 1:
+        if hit.attempt > 1 or is_retry(hit.headers, hit.body or b""):
             return "retrying"
         if hit.timer_of or h.is_continuation(hit.headers):
             return "sleeping"

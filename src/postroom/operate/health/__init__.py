@@ -7,12 +7,16 @@ from postroom.base.system.lazy import lazy_names
 __all__ = [
     "ALERTS_STREAM",
     "ALL_QUEUES",
+    "DELAYED_SAMPLE_SIZE",
     "OUTBOX_BOUNDS",
     "PROMETHEUS_CONTENT_TYPE",
     "REPORT_TIMEOUT",
     "SHARED_CONSUMER",
     "AttemptCounts",
     "CheckResult",
+    "DelayedCounter",
+    "DelayedCounts",
+    "Interval",
     "ListedQueue",
     "Measure",
     "MetricsReader",
@@ -28,11 +32,13 @@ __all__ = [
     "diagnose_password_in_url",
     "diagnose_secrets_file",
     "figures_of_listed_queue",
+    "is_retry",
     "kubernetes_label",
     "latest_attempt_of_schedule",
     "list_queues",
     "list_queues_in_broker",
     "list_schedules",
+    "percentile",
     "prometheus_text",
     "queues_by_consumer",
     "run_schedule_now",
@@ -43,10 +49,11 @@ __all__ = [
 if TYPE_CHECKING:
     from .alerts import ALERTS_STREAM, send_alerts
     from .backlog import SHARED_CONSUMER, backlog_as_json, kubernetes_label, queues_by_consumer
+    from .delayed import DELAYED_SAMPLE_SIZE, DelayedCounter, DelayedCounts, is_retry
     from .doctor import diagnose_application, diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
     from .figures import figures_of_listed_queue
     from .listing import REPORT_TIMEOUT, ListedQueue, QueueListing, list_queues, list_queues_in_broker
-    from .metrics import ALL_QUEUES, AttemptCounts, MetricsReader
+    from .metrics import ALL_QUEUES, AttemptCounts, Interval, MetricsReader, percentile
     from .problems import ProblemFinder
     from .prometheus import PROMETHEUS_CONTENT_TYPE, prometheus_text
     from .queue_checks import check_queues
@@ -67,6 +74,7 @@ else:
         {
             ".alerts": ("ALERTS_STREAM", "send_alerts"),
             ".backlog": ("SHARED_CONSUMER", "backlog_as_json", "kubernetes_label", "queues_by_consumer"),
+            ".delayed": ("DELAYED_SAMPLE_SIZE", "DelayedCounter", "DelayedCounts", "is_retry"),
             ".doctor": (
                 "diagnose_application",
                 "diagnose_extensions",
@@ -75,7 +83,7 @@ else:
             ),
             ".figures": ("figures_of_listed_queue",),
             ".listing": ("ListedQueue", "QueueListing", "REPORT_TIMEOUT", "list_queues", "list_queues_in_broker"),
-            ".metrics": ("ALL_QUEUES", "AttemptCounts", "MetricsReader"),
+            ".metrics": ("ALL_QUEUES", "AttemptCounts", "Interval", "MetricsReader", "percentile"),
             ".problems": ("ProblemFinder",),
             ".prometheus": ("PROMETHEUS_CONTENT_TYPE", "prometheus_text"),
             ".queue_checks": ("check_queues",),

@@ -37,6 +37,7 @@ class ListedQueue(Struct):
     waiting_flows: int = 0
     asked: bool = False
     former: list[FailureReport] = []  # the stored failures of earlier consumers, which the list of problems adds
+    sleeping_flows: int | None = 0  # what ``with_flows`` has found; None if the flows cannot be counted
 
     @property
     def failures(self) -> list[FailureReport]:
@@ -133,15 +134,18 @@ def with_flows(broker: Broker, listed: QueueListing) -> QueueListing:
     if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
         return listed  # the application's database may have no table for them
     try:
-        found = count_flows(broker, [state.queue for state in listed.queues], ["waiting"])
+        found = count_flows(broker, [state.queue for state in listed.queues], ["waiting", "sleeping"])
     except PostroomError as error:
         import logging  # --help does without
 
         log = logging.getLogger("postroom.management")
         log.warning("the flows that wait are not counted: %s", first_line(str(error)))
+        for state in listed.queues:
+            state.sleeping_flows = None
         return listed
     for state in listed.queues:
         state.waiting_flows = found.get(state.queue, {}).get("waiting", 0)
+        state.sleeping_flows = found.get(state.queue, {}).get("sleeping", 0)
     return listed
 
 

@@ -5,6 +5,7 @@ The consumers append them to a stream in the broker: see ``core/consumer/metrics
 
 import asyncio
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +19,17 @@ import msgspec
 from postroom.base.system.threads import Lock, new_lock, start
 from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
-from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
+from postroom.core.consumer.metrics_records import (
+    BOUNDS,
+    FINE_BOUNDS,
+    METRICS,
+    Backlog,
+    Counts,
+    MetricsRecord,
+    Outcomes,
+    Timings,
+    outcomes_of,
+)
 from postroom.errors import BrokerError
 
 log = logging.getLogger("postroom")
@@ -62,15 +73,61 @@ class AttemptCounts(Outcomes):
 
 class Interval(AttemptCounts):
     """A queue's attempts in some time. ``starts`` counts the events that started for the first time, and ``waited``
-    is their total time from publish to start."""
+    is their total time from publish to start. ``durations`` and ``waits`` are histograms, as in ``Timings``."""
 
     starts: int = 0
     waited: float = 0.0
+    flows_ended: int = 0
+    durations: dict[int, int] = msgspec.field(default_factory=dict)
+    waits: dict[int, int] = msgspec.field(default_factory=dict)
 
-    def add(self, counts: Counts) -> None:
-        self.add_outcomes(counts)
-        self.starts += sum(counts.waits)
-        self.waited += counts.waited
+    @classmethod
+    def of(cls, counts: Counts, timings: Timings | None) -> Self:
+        """Returns a queue's part of a record. Without ``timings``, it has the coarser buckets of ``counts``."""
+        interval = cls.total([counts])
+        interval.starts, interval.waited, interval.flows_ended = sum(counts.waits), counts.waited, counts.flows_ended
+        timings = timings or Timings(_by_fine_bucket(counts.durations), _by_fine_bucket(counts.waits))
+        interval.durations, interval.waits = timings.durations, timings.waits
+        return interval
+
+    @classmethod
+    def combined(cls, parts: Iterable["Interval"]) -> Self:
+        total = cls()
+        for part in parts:
+            total.add(part)
+        return total
+
+    def add(self, other: "Interval") -> None:
+        self.add_outcomes(other)
+        self.starts += other.starts
+        self.waited += other.waited
+        self.flows_ended += other.flows_ended
+        self.durations, self.waits = _merged(self.durations, other.durations), _merged(self.waits, other.waits)
+
+
+def percentile(histogram: Mapping[int, int], percent: int) -> float | None:
+    """Returns the upper bound of the bucket that contains this percentile, in seconds. It is infinite above an hour,
+    and None if the histogram is empty."""
+    left = sum(histogram.values()) * percent / 100
+    for bucket in sorted(histogram):
+        left -= histogram[bucket]
+        if left <= 0:
+            return FINE_BOUNDS[bucket] if 0 <= bucket < len(FINE_BOUNDS) else math.inf
+    return None
+
+
+_FINE_BUCKETS: Final = (*map(FINE_BOUNDS.index, BOUNDS), len(FINE_BOUNDS))
+
+
+def _by_fine_bucket(histogram: list[int]) -> dict[int, int]:
+    return {bucket: events for bucket, events in zip(_FINE_BUCKETS, histogram, strict=False) if events}
+
+
+def _merged(one: dict[int, int], other: dict[int, int]) -> dict[int, int]:
+    """Returns the sum of two histograms. It changes neither, because other threads may be reading them."""
+    if not one or not other:
+        return one or other
+    return one | {bucket: one.get(bucket, 0) + events for bucket, events in other.items()}
 
 
 class Release(AttemptCounts):
@@ -85,6 +142,9 @@ class Release(AttemptCounts):
 
 
 _NOTHING: Final = Interval()
+
+ConsumerId = tuple[str, int]
+"""A consumer's host and process id."""
 
 V = TypeVar("V")
 
@@ -150,6 +210,23 @@ class MetricsReader:
         with self._lock:
             return [step.get(queue, _NOTHING) for step in self._numbers.summary.quarters.latest()]
 
+    def backlog(self, queue: str, day: bool = False) -> list[int | None]:
+        """Returns the highest measured number of ready and prefetched events for each bucket of ``last_hour``, or of
+        ``last_day``. It is None where no consumer has measured it."""
+        with self._lock:
+            summary = self._numbers.summary
+            return [step.get(queue) for step in (summary.day_backlog if day else summary.hour_backlog).latest()]
+
+    def hour_by_consumer(self, queues: Iterable[str]) -> dict[ConsumerId, AttemptCounts]:
+        """Returns the attempts in these queues, or in ``ALL_QUEUES``, in the last hour, by consumer."""
+        found: defaultdict[ConsumerId, AttemptCounts] = defaultdict(AttemptCounts)
+        with self._lock:
+            for queue in queues:
+                for step in self._numbers.summary.consumers.latest():
+                    for consumer, outcomes in step.get(queue, {}).items():
+                        found[consumer].add_outcomes(outcomes)
+        return dict(found)
+
     def attempts_of_hour(self) -> dict[str, int]:
         """Returns how many attempts each queue has had in the last hour."""
         found: defaultdict[str, int] = defaultdict(int)
@@ -206,6 +283,10 @@ class _Numbers:
     def __init__(self) -> None:
         self.minutes = _Steps(60, 60, Interval)
         self.quarters = _Steps(900, 96, Interval)
+        self.consumers = _Steps(60, 60, dict[ConsumerId, Outcomes])
+        self.hour_backlog = _Steps(60, 60, int)
+        self.day_backlog = _Steps(900, 96, int)
+        self._backlogs = _Steps(60, 2, dict[ConsumerId, Backlog])
         self.days = _Steps(DAY, 2, Counts)
         self.named = _Steps(DAY, 1, dict[str, Outcomes])
         self.releases: defaultdict[str, list[Release]] = defaultdict(list)
@@ -213,17 +294,32 @@ class _Numbers:
     def add(self, record: MetricsRecord, published: float) -> None:
         now = time.time()
         recent, today = record.at > now - 3600, published >= now // DAY * DAY
+        consumer = record.host, record.pid
+        self._add_backlog(record)
         for queue, counts in record.queues.items():
+            interval = Interval.of(counts, record.timings.get(queue))
             for key in (queue, ALL_QUEUES):
                 if recent:
-                    self.minutes.at(record.at)[key].add(counts)
-                self.quarters.at(record.at)[key].add(counts)
+                    self.minutes.at(record.at)[key].add(interval)
+                    self.consumers.at(record.at)[key].setdefault(consumer, Outcomes()).add_outcomes(counts)
+                self.quarters.at(record.at)[key].add(interval)
                 self._release(key, record).add_outcomes(counts)
             of_day = self.days.at(published)[queue]  # not `record.at`, so that nothing is added to a day that is over
             if today:  # of yesterday only the names are needed
                 of_day.add(counts)
                 for name, outcomes in record.named.get(queue, {}).items():
                     outcomes_of(self.named.at(published)[queue], name).add_outcomes(outcomes)
+
+    def _add_backlog(self, record: MetricsRecord) -> None:
+        """Adds a measurement. All consumers count the same ready events, but each its own prefetched ones."""
+        measured = self._backlogs.at(record.at)
+        minute, quarter = self.hour_backlog.at(record.at), self.day_backlog.at(record.at)
+        for queue, backlog in record.backlog.items():
+            total = 0
+            if backlog.ready or backlog.prefetched:
+                measured[queue][record.host, record.pid] = backlog
+                total = backlog.ready + sum(each.prefetched for each in measured[queue].values())
+            minute[queue], quarter[queue] = max(minute[queue], total), max(quarter[queue], total)
 
     def _release(self, queue: str, record: MetricsRecord) -> Release:
         """Returns the queue's ``Release`` to which a record belongs, and advances its ``latest``. Appends a new one

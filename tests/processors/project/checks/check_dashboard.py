@@ -104,7 +104,7 @@ def test_a_layout_does_not_repeat_the_heading(staff: Client, settings: Any, tmp_
         "{% extends 'admin/base_site.html' %}{% block content %}{% block postroom %}{% endblock %}{% endblock %}"
     )
     settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
-    assert text(staff, "/queues/").count("Queues</h1>") == 1
+    assert text(staff, "/queues/").count("Overview</h1>") == 1
 
 
 def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:

@@ -106,7 +106,7 @@ def test_problems_and_busy_queues_come_first(staff: Client, monkeypatch: pytest.
     found(monkeypatch, Problem(Level.WARNING, CheckState.PAUSED, "zone3", "it is paused", queue="zone3"))
     measured(90, zone1=Counts(5), zone2=Counts(500), zone3=Counts())
     eventually(lambda: re.findall(r'id="queue-(\w+)"', text(staff, "/queues/"))[:3] == ["zone3", "zone2", "zone1"])
-    assert "505 finished" in text(staff, "/queues/")
+    assert "505 succeeded" in text(staff, "/queues/")
 
 
 def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) -> None:
@@ -114,22 +114,22 @@ def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) 
     eventually(lambda: "By release" in text(root, "/queues/queue/orders/"))
     pages = ("?find=orders", "queue/orders/", "flows/", "queue/parcels/flow/?id=parcel", "schedules/", "consumers/")
     links = {link for page in pages for link in re.findall(r'href="(/queues/[^"]*)"', text(root, f"/queues/{page}"))}
-    assert "/queues/search/?queue=orders&amp;state=delayed" in links
+    assert "/queues/search/?queue=orders&amp;state=retrying" in links
     for link in links:
         assert root.get(unescape(link), follow=True).status_code == 200, link
 
 
 def test_charts_have_values_and_name_the_release_that_is_slower(staff: Client) -> None:
     measured(1800, "v1", orders=Counts(100, seconds=10.0))
-    measured(1200, "v2 <b>", orders=Counts(100, 3, buried=1, seconds=250.0))
+    measured(1200, "v2 <b>", orders=Counts(100, 3, buried=1, seconds=250.0, durations=[0] * 7 + [100] + [0] * 7))
     measured(600, "v3", orders=Counts(100, seconds=240.0))
     eventually(lambda: "v3" in text(staff, "/queues/queue/orders/"))
     page = text(staff, "/queues/queue/orders/")
     assert "Slower since release v2 &lt;b&gt;.</strong> An event takes 2.4 s on average, and took 100 ms" in page
-    for value in ("100 finished, 4 failed", "3 to be retried, 1 buried", "2.5 s on average"):
+    for value in ("100 succeeded, 4 failed", "4 failed, 1 of them dead", "p50 ≤ 3 s, .* mean 2.5 s"):
         assert re.search(rf"<title>\d\d:\d\d \(release v2 &lt;b&gt;\): {value}", page)
     assert "slower since release v2" in text(staff, "/queues/")
-    assert "300 finished" in text(staff, "/queues/queue/orders/?period=day")
+    assert "300 succeeded" in text(staff, "/queues/queue/orders/?period=day")
     measured(120, "v4", orders=Counts(100, seconds=11.0))
     eventually(lambda: "Slower since" not in text(staff, "/queues/queue/orders/"))
     measured(60, "v2 <b>", orders=Counts(100, seconds=300.0))  # a rollback

@@ -1,0 +1,101 @@
+"""The numbers and charts of the overview and of a queue's page."""
+
+import re
+import time
+from typing import Any
+
+import msgspec
+import pytest
+from checks.check_dashboard import _site, staff, text
+from checks.check_dashboard_operations import found, measured
+from checks.check_flow_pages import offered
+from django.test import Client
+
+from postroom import Run, flow, queue_json_publish
+from postroom.base.formatting import UNKNOWN
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
+from postroom.brokers.interface.inspection import Figures
+from postroom.core.consumer.metrics_records import METRICS, Backlog, Counts, MetricsRecord
+from postroom.core.runtime.runtime import broker
+from testbed.waiting import PATIENCE, eventually
+
+__all__ = ["_site", "offered", "staff"]
+
+
+@flow("naps")
+def nap(run: Run, seconds: int) -> None:
+    if not seconds:
+        raise ValueError("no time")
+    run.sleep(seconds)
+
+
+def row(client: Client, queue: str) -> dict[str, str]:
+    """Returns the numbers of a queue in the overview, by column."""
+    cells = text(client, "/queues/").partition(f'id="queue-{queue}"')[2].partition("</tr>")[0]
+    return dict(re.findall(r'data-name="(\w+)"><a [^>]+>([^<]+)', cells))
+
+
+def delay(queue: str, number: int, seconds: float, headers: Headers, body: bytes = b"{}") -> None:
+    broker().publish(queue, [Message(new_id(), body, headers, time.time()) for _ in range(number)], seconds, PATIENCE)
+
+
+def test_retries_are_counted_apart_from_scheduled_events(staff: Client) -> None:
+    delay("orders", 2, 600, {h.ATTEMPTS: 1})
+    delay("orders", 1, 600, {h.NAME: "add"}, b'{"task": "add", "headers": {"retries": 1}}')
+    delay("orders", 5, 900, {h.NAME: "add"})
+    assert row(staff, "orders").items() >= {"Retrying": "3", "Scheduled": "5"}.items()
+    assert "sample" not in text(staff, "/queues/")
+
+
+def test_a_count_from_a_sample_says_so(staff: Client) -> None:
+    delay("orders", 2, 600, {h.ATTEMPTS: 1})
+    delay("orders", 600, 900, {})
+    assert row(staff, "orders").items() >= {"Retrying": "≥ 2", "Scheduled": "≤ 600"}.items()
+    assert "come from a sample" in text(staff, "/queues/queue/orders/")
+
+
+def test_what_the_broker_does_not_count_is_unknown(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    delay("orders", 2, 600, {h.ATTEMPTS: 1})
+    of_rabbitmq = Figures(0, None, None, 0, 0, None, paused=False)
+    monkeypatch.setattr(type(broker()), "all_figures", lambda _, queues, age=0: dict.fromkeys(queues, of_rabbitmq))
+    assert row(staff, "orders").items() >= {"Retrying": UNKNOWN, "Scheduled": UNKNOWN}.items()
+    assert "All queues together have 2," in text(staff, "/queues/queue/orders/")
+
+
+def test_a_flow_is_one_row_that_counts_flows(staff: Client, offered: str) -> None:
+    delay("offers.steps", 1, 600, {h.ATTEMPTS: 1})
+    measured(90, "", **{"offers": Counts(9, flows_ended=3), "offers.steps": Counts(6, 2), "orders": Counts(1)})
+    expected = {"Retrying": "1", "Scheduled": "0", "Succeeded": "3", "Failed": "2"}
+    eventually(lambda: row(staff, "offers").items() >= expected.items())
+    assert not row(staff, "offers.steps")
+    assert not row(staff, "offers.signals")
+    assert ">4 succeeded" in text(staff, "/queues/")
+
+
+def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
+    queue_json_publish("naps", 3600)
+    queue_json_publish("naps", 0, delay=60)  # its failure ends the drain before the first flow wakes up
+    with pytest.raises(ValueError, match="no time"):
+        postroom.drain()
+    assert row(staff, "naps").items() >= {"Sleeping": "1", "Scheduled": "0"}.items()
+
+
+def test_a_queue_without_consumers_says_so(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    found(monkeypatch)
+    delay("unserved", 1, 0, {})
+    assert row(staff, "unserved")["Consumers"] == "0"
+    assert ">no consumers<" in text(staff, "/queues/?find=unserved")
+    assert "This queue has no consumers." in text(staff, "/queues/queue/unserved/")
+
+
+def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
+    at = time.time() - 300
+    for host, counts in (("good", Counts(9)), ("bad", Counts(1, 3))):
+        record = MetricsRecord(host, 1, at, {"orders": counts}, backlog={"orders": Backlog(100, 10)})
+        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
+    eventually(lambda: "Failures by consumer" in text(staff, "/queues/queue/orders/"))
+    page = text(staff, "/queues/queue/orders/?period=15min")
+    assert re.findall(r"(\d+) ready or prefetched</title>", page) == ["120", "0"]
+    assert page.count("not known</title>") == 13
+    assert page.index(">bad <") < page.index("(75.0 %)") < page.index(">good <")
