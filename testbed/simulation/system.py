@@ -51,7 +51,7 @@ def install(kernel: Kernel, seed: int) -> None:
             threading.Thread: {"start": blocking.start, "join": blocking.join, "is_alive": blocking.is_alive},
             ThreadPoolExecutor: {"submit": blocking.submit},
             _thread: {"start_new_thread": blocking.start_new_thread},
-            queue: {"SimpleQueue": blocking.SimpleQueue},
+            queue: {"SimpleQueue": blocking.SimpleQueue, "time": lambda: kernel.now},
             asyncio: {"new_event_loop": sockets.EventLoop},
             asyncio.events: {"new_event_loop": sockets.EventLoop},
             socket: {

@@ -11,6 +11,8 @@ from concurrent.futures import Future
 from functools import partial
 from itertools import count
 from operator import attrgetter
+from queue import Empty
+from queue import Queue as ThreadQueue
 from typing import Any
 
 from msgspec import Struct
@@ -198,10 +200,14 @@ class MemoryBroker(Broker):
         with self.lock:
             # An inline consumer cannot answer its own worker, which has its thread.
             asked = [each.ask(question) for each in self.sessions if each.thread != threading.get_ident()]
+        answered: ThreadQueue[Future[Answer]] = ThreadQueue()  # a silent consumer must not delay the others
+        for answer in asked:
+            answer.add_done_callback(answered.put)
         until = time.monotonic() + seconds
-        for number, answer in enumerate(asked):
-            with contextlib.suppress(TimeoutError):
-                if take(str(number), answer.result(max(0.0, until - time.monotonic()))):
+        with contextlib.suppress(Empty):
+            for _ in asked:
+                answer = answered.get(timeout=max(0.0, until - time.monotonic()))
+                if take(str(asked.index(answer)), answer.result()):
                     return
 
     def find(self, queue: str, event_id: str) -> Found | None:
@@ -234,6 +240,8 @@ class MemoryBroker(Broker):
 
     def _delete_held(self, queue: str, event_id: str) -> None:
         with self.lock:
+            ready = self.queue(queue).ready  # its consumer may have died since it answered
+            ready[:] = [event for event in ready if event.message.id != event_id]
             for held in (session.held[queue] for session in self.sessions):
                 for tag in [tag for tag, event in held.items() if event.message.id == event_id]:
                     del held[tag]

@@ -1,6 +1,7 @@
 """Cancelling events that a real consumer has."""
 
 import signal
+import time
 
 import pytest
 
@@ -75,6 +76,19 @@ def test_an_operator_learns_that_a_consumer_does_not_answer(simulated: Simulated
         command(simulated.broker, "plain", event)
     assert command(simulated.broker, "plain", "unknown") is False
     consumer.send_signal(signal.SIGCONT)
+
+
+def test_a_silent_consumer_does_not_delay_the_answer_of_another(simulated: SimulatedStage) -> None:
+    silent = simulated.consumer("--queue", "threads")
+    simulated.until(lambda: "consuming" in simulated.log())
+    silent.send_signal(signal.SIGSTOP)
+    (event,) = simulated.publish("plain", {"do": "sleep", "n": 1})
+    simulated.consumer("--queue", "plain")
+    simulated.until(lambda: simulated.ns("begin"))
+    asked = time.monotonic()
+    assert simulated.broker.cancel("plain", event, running=True)
+    assert time.monotonic() < asked + 1
+    silent.send_signal(signal.SIGCONT)
 
 
 def test_a_way_of_cancelling_that_this_version_does_not_know_is_refused(stage: Stage) -> None:
