@@ -368,9 +368,12 @@ class TestCeleryTasks:
         assert story.fault(Harm.KILL, 20, nodes=[TWO]).dead("a", crashes=2).broken() == broken
 
     @pytest.mark.parametrize(("node", "broken"), [(ONE, []), (TWO, ["buried"])])
-    def test_celery_rejects_a_task_that_cannot_publish_its_retry(self, node, broken):
+    @pytest.mark.parametrize(
+        "reason", ["the task has rejected its message", "it failed after that consumer had lost its connection"]
+    )
+    def test_celery_rejects_a_task_that_cannot_publish_its_retry(self, reason, node, broken):
         story = self.story().publish("a", queue=TASKS).run("a", 1, outcome="failed")
-        story.fault(Harm.DISCONNECT, 1, 3, [node]).dead("a", "the task has rejected its message")
+        story.fault(Harm.DISCONNECT, 1, 3, [node]).dead("a", reason)
         assert story.broken() == broken
 
     @pytest.mark.parametrize(("options", "broken"), [(REJECTING, False), ({}, True)])
@@ -713,6 +716,15 @@ class TestSizes:
     def test_a_pool_has_only_so_many_threads(self, pids):
         assert self.together(*pids[1:], pool=Pool(2, 2)).broken() == []
         assert self.together(*pids, pool=Pool(2, 2)).broken() == ["threads"]
+
+    @pytest.mark.parametrize(
+        ("keep_results", "node", "restart", "broken"),
+        [(True, ONE, 1, False), (False, ONE, 1, True), (True, TWO, 1, True), (True, ONE, 9, True)],
+    )
+    def test_a_worker_that_an_outage_kept_from_starting_leaves_the_pool(self, keep_results, node, restart, broken):
+        story = self.together(1, 2, 3, pool=Pool(1, 1), keep_results=keep_results)
+        story.fault(Harm.DISCONNECT, 5, nodes=[node]).fault(Harm.STOP, restart)
+        assert ("threads" in story.broken()) == broken
 
     def test_all_queues_and_synchronous_flows_share_the_threads(self):
         story = self.together(1, pool=Pool(1, 1))

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from . import flow_checker, reasons
 from .events import HARD_TIMEOUT, Event, Flow, Removal, Round, Run
-from .history import CRASH, Harm, Record, Removed, result_of
+from .history import CRASH, Harm, Letter, Record, Removed, result_of
 from .plan import Plan
 from .programs import SYNC
 from .workloads import CELERY_PROCESSES
@@ -75,7 +75,7 @@ def buried(round: Round) -> Findings:
         for letter in event.letters:
             if not letter.reason:
                 yield "its dead letter gives no reason", [event]
-            elif "has rejected its message" in letter.reason and reasons.for_a_failed_retry(round, event):
+            elif _may_be_rejected(letter) and reasons.for_a_failed_retry(round, event):
                 continue
             elif not failed and not 0 < letter.crashes <= len(reasons.for_a_crash(round, event)):
                 how = "had attempts left" if event.runs else "never ran"
@@ -326,7 +326,8 @@ def concurrency(round: Round) -> Findings:
 
 
 def threads(round: Round) -> Findings:
-    """A shared pool runs no more synchronous workers at a time than it has threads."""
+    """A shared pool runs no more synchronous workers at a time than it has threads. A worker that could not start
+    has left the pool for executors of its own."""
     plan = round.plan
     runs = _runs_of(
         each for each in round.events if not (plan.is_async(each.workload) or plan.is_apart(each.workload))
@@ -334,6 +335,10 @@ def threads(round: Round) -> Findings:
     for flow in round.flows:
         if flow.publish.queue == SYNC:  # its children may be async
             runs += [(flow, run) for step, its in flow.steps.items() if len(step.place) == 1 for run in its]
+    queues: dict[int, set[str]] = {}
+    for event, run in runs:
+        queues.setdefault(run.pid, set()).add(event.workload.queue)
+    runs = [(e, r) for e, r in runs if len(queues[r.pid]) > 1 or not reasons.for_a_failed_start(round, e, r)]
     for node, pool in round.plan.pools.items():
         yield from _beyond(round, node, runs, pool.processes * pool.threads, pool.threads)
 
@@ -525,6 +530,12 @@ def _survives(round: Round, event: Event, removal: Removal, answer: Removed) -> 
     if removal.call.action == "erase" and reasons.is_requeued_between(round, event, removal.call.at, answer.at):
         return False
     return not reasons.for_a_second_copy(round, event, answer.at)
+
+
+def _may_be_rejected(letter: Letter) -> bool:
+    """Whether Celery may have rejected the task. A burial that follows a report lacks the original reason."""
+    is_reported = "after that consumer had lost its connection" in letter.reason and not letter.crashes
+    return is_reported or "has rejected its message" in letter.reason
 
 
 def _is_last_failure(event: Event, run: Run) -> bool:

@@ -122,6 +122,16 @@ def for_a_suspect(round: Round, event: Event, run: Run) -> list[Fault]:
     ]
 
 
+def for_a_failed_start(round: Round, event: Event, run: Run) -> list[Fault]:
+    """The outages, since this run's consumer began, in which a worker that needs the table of results may have failed
+    to start."""
+    if not (event.workload.keep_results or isinstance(event, Flow)):
+        return []
+    earlier = [fault for fault in round.faults if run.node in fault.nodes and fault.until < run.at]
+    began = max((fault.until for fault in earlier if fault.harm in (Harm.KILL, Harm.STOP)), default=0.0)
+    return [fault for fault in earlier if fault.harm in (Harm.DISCONNECT, Harm.SILENCE) and began < fault.until]
+
+
 def for_more_pools(round: Round, earlier: Run, later: Run) -> int:
     """How many reloads may have come between two runs on one node. Each of them starts another pool."""
     reloads = [fault.at for fault in round.faults if fault.harm is Harm.RELOAD and earlier.node in fault.nodes]
