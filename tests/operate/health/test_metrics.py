@@ -139,6 +139,13 @@ def test_a_consumer_that_ends_no_event_records_its_backlog(
     assert set(history.backlog("plain")) == set(history.backlog("plain", day=True)) == {None, 9}
 
 
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
+def test_the_events_of_a_running_batch_are_not_prefetched(stage: Stage) -> None:
+    stage.publish("batch", *[{"do": "swallow"}] * 3)
+    stage.consumer("--queue", "batch")
+    stage.until(lambda: [(its.started, its.prefetched) for its in stage.broker.reports({"batch": 1}, 5)] == [(3, 0)])
+
+
 def test_an_idle_consumer_writes_no_record() -> None:
     assert metrics.Metrics().take_counts({"q": metrics_records.Backlog()}) is None
 

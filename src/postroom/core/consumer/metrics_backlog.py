@@ -31,7 +31,7 @@ async def measure_backlog(
     ready = {report.queue: 0 for report in [*busy, *reports[:MAX_IDLE_QUEUES]] if report.queue not in asked}
     if asked:
         with suppress(BrokerError):
-            # The thread is a daemon, so a broker that hangs does not delay the consumer's exit.
+            # The thread is a daemon, so the event loop does not wait for it at shutdown.
             counting = asyncio.wrap_future(in_background(lambda: broker.all_figures(asked, MAX_AGE)))
             figures = await asyncio.shield(counting)
             ready |= {queue: its.ready for queue, its in figures.items() if isinstance(its, Figures)}

@@ -95,7 +95,7 @@ def test_a_flood_that_a_limit_postpones_is_shown_until_it_is_purged(local: Proje
         assert f"postroom peek {local.invites} --delayed" in check(local).out
         page = first_page(local)
         assert "199 postponed events" in page
-        assert re.search(r'data-name="To clear"><a [^>]*>3 h', page)
+        assert re.search(r"about 3 h[^<]* to clear", page)
         local.ok("purge_queue", local.invites, "--yes")
         assert check(local, "queues").status == 0
 
