@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from opentelemetry import trace
+from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProcessor
 
@@ -21,10 +21,13 @@ second = Queue("second", int, backoff=0.01)
 
 @assign_queue(first)
 async def pass_on(number: int) -> None:
+    token = context.attach(baggage.set_baggage("tenant", "acme"))
     await aqueue_json_publish(second, number)
+    context.detach(token)
 
 
 @assign_queue(second)
 def fail_once(number: int) -> None:
+    trace.get_current_span().set_attribute("tenant", str(baggage.get_baggage("tenant")))
     if current_event().attempt == 1:
         raise ValueError(number)

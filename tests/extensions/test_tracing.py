@@ -44,6 +44,10 @@ def test_a_publish_its_consume_and_what_follows_are_one_trace(stage: Stage) -> N
         assert (shown["messaging.system"], shown["messaging.destination.name"]) == ("postroom", queue)
         assert "error.type" not in shown
     assert attributes["send first"]["messaging.message.body.size"] == len("7")
+    assert attributes["process second"]["tenant"] == "acme"
+    for span in spans():
+        if span["name"].startswith("process"):
+            assert [link["context"]["span_id"] for link in span["links"]] == [span["parent_id"]]
     (failed,) = [span["attributes"] for span in spans() if span["status"]["status_code"] == "ERROR"]
     assert failed["error.type"] == "ValueError"
 

@@ -1,15 +1,14 @@
 """OpenTelemetry: puts a publish, its consume, and the events that the worker publishes into one trace.
 
-It applies only if the application has imported OpenTelemetry's SDK. The context travels in the W3C headers
-``traceparent`` and ``tracestate``, so a retry belongs to the same trace, and other programs can continue it.
+It applies only if the application has imported OpenTelemetry's SDK. The context travels in the headers that the
+configured propagators write, so a retry belongs to the same trace, and other programs can continue it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from opentelemetry import trace
-from opentelemetry.context import Context
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from opentelemetry import propagate, trace
+from opentelemetry.context import Context, attach, detach
 
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.event import Event
@@ -34,10 +33,11 @@ class Tracing(ConsumeMiddleware):
             f"send {queue}", kind=trace.SpanKind.PRODUCER, attributes=attributes
         ) as span:
             context: dict[str, str] = {}
-            TraceContextTextMapPropagator().inject(context)
+            propagate.inject(context)
             for message in messages:
-                if "traceparent" not in message.headers:
-                    message.headers.update(context)
+                if context.keys().isdisjoint(message.headers) or not _span_of(_extract(message.headers)).is_valid:
+                    for name, value in context.items():
+                        message.headers.setdefault(name, value)
             try:
                 yield
             except BaseException as error:
@@ -46,21 +46,20 @@ class Tracing(ConsumeMiddleware):
 
 
 def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
-    """Opens a span for a consume. It continues the trace of its event. A batch has a trace of its own, with links to
-    those of its events."""
-    headers = [{name: str(value) for name, value in event.headers.items()} for event in events]
-    contexts = [TraceContextTextMapPropagator().extract(each, Context()) for each in headers]
-    with trace.get_tracer("postroom").start_as_current_span(
-        f"process {queue}",
-        contexts[0] if len(events) == 1 else Context(),
-        trace.SpanKind.CONSUMER,
-        _attributes("process", queue, [event.id for event in events]),
-        [trace.Link(trace.get_current_span(each).get_span_context()) for each in contexts]
-        if len(events) > 1
-        else None,
-        record_exception=False,
-        set_status_on_exception=False,
-    ) as span:
+    """Opens a span for a consume, with a link to the publish of each event. It continues the trace of a single event,
+    and has its baggage. A batch has a trace of its own."""
+    contexts = [_extract(event.headers) for event in events]
+    with (
+        _attached(contexts[0] if len(events) == 1 else Context()),
+        trace.get_tracer("postroom").start_as_current_span(
+            f"process {queue}",
+            kind=trace.SpanKind.CONSUMER,
+            attributes=_attributes("process", queue, [event.id for event in events]),
+            links=[trace.Link(each) for each in map(_span_of, contexts) if each.is_valid],
+            record_exception=False,
+            set_status_on_exception=False,
+        ) as span,
+    ):
         try:
             yield
         except (Retry, Drop):  # these are not errors
@@ -70,6 +69,23 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
             span.record_exception(error)
             span.set_status(trace.StatusCode.ERROR, type(error).__name__)
             raise
+
+
+def _extract(headers: Mapping[str, object]) -> Context:
+    return propagate.extract({name: str(value) for name, value in headers.items()}, Context())
+
+
+def _span_of(context: Context) -> trace.SpanContext:
+    return trace.get_current_span(context).get_span_context()
+
+
+@contextmanager
+def _attached(context: Context) -> Iterator[None]:
+    token = attach(context)
+    try:
+        yield
+    finally:
+        detach(token)
 
 
 def _attributes(operation: str, queue: str, ids: list[str]) -> dict[str, str | int]:
