@@ -137,7 +137,13 @@ def test_it_is_asked_again_after_a_failure(
 def test_the_doctor_tells_that_it_answers(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     publish(broker, "looked-at", 1)
     told = command(node, tmp_path, "doctor", management=node.management_url).stdout
-    assert f"ok       management: {node.management_url} tells of" in told
+    assert f"ok       management: {node.management_url} answers, and lists" in told
+
+
+def test_a_wrong_path_is_a_problem(node: RabbitNode, tmp_path: Path) -> None:
+    told = command(node, tmp_path, "doctor", management=f"{node.management_url}/api").stdout
+    assert "problem  management: " in told
+    assert "answers 404" in told
 
 
 @pytest.mark.parametrize("url", ["mq1:15672", "amqp://mq1", "http://", "http://mq1:port", "http://mq1/?x=1"])

@@ -19,6 +19,7 @@ from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import probes
 from postroom.errors import BrokerError, NotPublished
+from postroom.operate.health import ProblemFinder
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests import forked
@@ -376,3 +377,15 @@ def test_delays_take_only_the_queues_that_they_need(rabbit_node: RabbitNode) -> 
         with closing(Consumer(broker)) as consumer:
             assert [each.message.id for each in consumer.take("mails", 2)] == [events[0].id, events[2].id]
     rabbit_node.delete_vhost("few-queues")
+
+
+def test_delay_queues_that_cannot_be_probed_are_not_checked(host: Host) -> None:
+    host.publish(delay=1)
+    with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
+        connection.channel().queue_delete("postroom.delay.probes")
+    eventually(lambda: not any(name.startswith(("amq.", "postroom.sweeping.")) for name in host.names()), host.names)
+    host.restrict({"max-queues": len(host.names()) + 2})
+    assert host.broker.hazards() == []
+    assert "the delay queues were not checked: the limit max-queues" in ProblemFinder(host.broker).not_checked()
+    host.restrict({"max-queues": 1000})
+    assert host.broker.hazards() == host.broker.unchecked_hazards() == []

@@ -21,6 +21,10 @@ class Diagnosis(ABC):
         no event. Raises BrokerError if the broker is unavailable."""
         return []
 
+    def unchecked_hazards(self) -> list[str]:
+        """Returns a sentence for each check that the broker has refused in the latest call of ``hazards``."""
+        return []
+
     def risks(self) -> "Iterator[tuple[str, Finding]]":
         """Yields the settings in the URL that are unsafe in production, each with the id of its system check
         (docs/reference/checks.md)."""

@@ -102,6 +102,7 @@ class RabbitMQBroker(Broker):
         """The forms of the queues that were adopted. They outlast connections: see ``topology.declare_queue``."""
         self._management: Management | None = None
         self._ask_management_after = 0.0  # by the monotonic clock
+        self._unchecked_hazards: list[str] = []
         self._management_failed = ""  # the last logged error; empty once the API answers again
         if management is not None:
             from . import management as api  # late, so that publishers do not import an HTTP client
@@ -251,7 +252,13 @@ class RabbitMQBroker(Broker):
     def hazards(self) -> "list[Problem]":
         from . import diagnose, policies
 
-        return [*(self._ask_management(policies.hazards) or []), *self._request(diagnose.hazards)]
+        unchecked: list[str] = []
+        found = [*(self._ask_management(policies.hazards) or []), *self._request(diagnose.hazards, unchecked)]
+        self._unchecked_hazards = unchecked
+        return found
+
+    def unchecked_hazards(self) -> list[str]:
+        return self._unchecked_hazards
 
     def risks(self) -> "Iterator[tuple[str, Finding]]":
         from . import diagnose

@@ -9,6 +9,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.finding import Finding
+from postroom.base.formatting import counted, first_line
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.url import is_loopback
@@ -113,7 +114,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
     except BrokerError as error:
         yield Finding.problem("management", str(error))
         return
-    yield Finding.ok("management", f"{api.url} tells of {len(queues)} queues of Postroom's")
+    yield Finding.ok("management", f"{api.url} answers, and lists {counted(len(queues), 'Postroom queue')}")
     for queue in queues:
         for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
             if declaration.name in declared and declaration.name not in foreign:
@@ -164,12 +165,13 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
         await (await Browser.on(connection, queue, 1)).channel.close()
 
 
-async def hazards(connection: Connection) -> list[Problem]:
+async def hazards(connection: Connection, unchecked: list[str]) -> list[Problem]:
     """Returns the first problem that AMQP reveals, in a list: an alarm, the limit max-queues, or blocked delay
-    queues. Leaves out what this account may not find out."""
+    queues. A probe that fails is a problem too. If RabbitMQ only refuses it, as it always does for a restricted
+    account, a sentence is appended to ``unchecked`` instead."""
     if await _has_alarm(connection):
         return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
-    with suppress(BrokerError):
+    try:
         if not await delays.room(connection, 1):
             what = f"the virtual host has reached its limit max-queues: {policies.LIMITS['max-queues']}"
             return [policies.hazard("max-queues", what)]
@@ -180,6 +182,11 @@ async def hazards(connection: Connection) -> list[Problem]:
                 " refuses its due events, or a policy sets dead-letter-routing-key"
             )
             return [Problem(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
+    except BrokerError as error:
+        what = f"the delay queues were not checked: {first_line(str(error))}"
+        if not connection.alive:
+            return [Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "broker", what, "postroom doctor")]
+        unchecked.append(what)
     return []
 
 

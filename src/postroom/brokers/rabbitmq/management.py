@@ -108,7 +108,11 @@ class Management:
         """Returns the management API's ``columns`` for each queue or exchange of this namespace, keyed by its name
         without the namespace's prefix. ``kind`` is ``queues`` or ``exchanges``. Raises BrokerError."""
         rows = self._get(f"/api/{kind}/{self._vhost}?columns={columns}")
-        named = {self.names.short(str(row.get("name"))): row for row in (rows if isinstance(rows, list) else [])}
+        if rows is None:
+            raise self._error("answers 404, so the path is wrong (leave out /api) or it lacks the virtual host")
+        if not isinstance(rows, list):
+            raise self._error(f"does not answer with a list of {kind}")
+        named = {self.names.short(str(row.get("name"))): row for row in rows}
         return {name: row for name, row in named.items() if name is not None}
 
     def _get(self, path: str) -> Any:
@@ -143,7 +147,9 @@ class Management:
         return http.client.HTTPSConnection(host, port, timeout=TIMEOUT, context=tls_context(self._tls))
 
     def _error(self, what: str) -> BrokerError:
-        return BrokerError(f"RabbitMQ's management API at {self.url} {what}: mend it, or the setting management")
+        return BrokerError(
+            f"RabbitMQ's management API at {self.url} {what}: check the API and the setting management"
+        )
 
 
 def _sample(row: dict[str, Any]) -> Sample:

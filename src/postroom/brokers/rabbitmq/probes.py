@@ -7,6 +7,8 @@ events of all queues. AMQP does not count the events that are stuck like this, a
 import time
 from typing import Final
 
+from postroom.errors import BrokerError
+
 from . import delays, topology
 from .amqp.connection import Connection
 from .browse import Browser
@@ -20,15 +22,15 @@ SHORT_RUNGS: Final = 2
 
 
 async def blocked(connection: Connection) -> list[str]:
-    """Returns the names of the delay queues that do not pass on a probe in time. Probes none if the virtual host has
-    no room to spare for ``delays.PROBES``. Raises BrokerError, also if this account may not probe."""
+    """Returns the names of the delay queues that do not pass on a probe in time. Raises BrokerError, also if this
+    account may not probe, or if the virtual host has no room to spare for ``delays.PROBES``."""
     levels = await _worth_probing(connection)
     if not levels:
         return []
     needed = 1 + delays.SPARE_QUEUES
     exists = await probably_exists(queue(delays.PROBES, {}), connection)
     if not exists and await delays.room(connection, needed) < needed:
-        return []
+        raise BrokerError(f"the limit max-queues leaves no room for the queue {delays.PROBES}")
     await topology.declare_probes(connection)
     channel = await connection.channel()
     own = (await channel.call("queue_declare", queue="", exclusive=True)).queue

@@ -26,7 +26,7 @@ LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
 LIVE_IN_USE: Final = 600.0
 """Seconds for which a live event shows that the application needs a live server."""
 
-OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLOCKED})
+OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLOCKED, CheckState.CANNOT_CHECK})
 
 
 def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> list[Problem]:
