@@ -21,6 +21,7 @@ from postroom.extend import current, job_modules
 from . import database_broker, manage
 from .connection_pools import connection_pools
 from .connections import around_step
+from .doctor import Migrations
 from .inbox import Inbox
 from .management.light import become_consumer_early
 from .outbox import (
@@ -128,6 +129,7 @@ class PostroomConfig(AppConfig):
         database_broker.remember_names()
         connection_created.connect(database_broker.when_connected)
         post_migrate.connect(database_broker.make_tables, sender=self)
+        current().extensions.install(Migrations())
         current().registry.find_workers_with(import_workers)
         _import("queues")
         self.imported_at_start = frozenset(sys.modules)

@@ -13,11 +13,13 @@ import pytest
 from django.conf import settings
 from django.core.management import CommandError, call_command
 from django.db import connection, connections
+from django.db.migrations.recorder import MigrationRecorder
 from django.test import modify_settings, override_settings
 from pytest_django import DjangoDbBlocker
 
 from postroom.core.runtime import runtime
 from postroom.django.settings import take_settings
+from postroom.operate.health import diagnose_extensions
 
 
 def check(*words: str) -> str:
@@ -230,3 +232,21 @@ def test_an_outbox_that_nobody_relays() -> None:
     relay(age=31)
     assert "W003" in check("--database", "default")
     assert connection.in_atomic_block  # the connection was left as it is
+
+
+@pytest.mark.django_db(transaction=True, databases="__all__")
+@pytest.mark.usefixtures("postroom")
+def test_the_doctor_names_unapplied_migrations() -> None:
+    def findings() -> list[tuple[str, str]]:
+        return [
+            (each.level, each.what) for each in diagnose_extensions(runtime.broker()) if each.about == "migrations"
+        ]
+
+    assert findings() == []
+    recorder = MigrationRecorder(connection)
+    name = max(name for app, name in recorder.applied_migrations() if app == "postroom")
+    recorder.record_unapplied("postroom", name)
+    try:
+        assert findings() == [("problem", f"database 'default' has 1 unapplied migration: postroom.{name}")]
+    finally:
+        recorder.record_applied("postroom", name)
