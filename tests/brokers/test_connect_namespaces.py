@@ -88,7 +88,13 @@ def test_on_sqlite_it_is_another_file(tmp_path: Path, namespace: str) -> None:
 )
 def test_urls(url: str, full: str) -> None:
     assert in_namespace(url, "shop") == full
+    assert in_namespace(full, "shop") == full, "deployment files contain both the result and the namespace"
     assert in_namespace(url, "") == url
+
+
+def test_a_file_that_has_its_namespace_twice_stays_in_use(tmp_path: Path) -> None:
+    (tmp_path / "queues.shop.shop").touch()
+    assert in_namespace(f"sqlite:///{tmp_path}/queues.shop", "shop").endswith("/queues.shop.shop")
 
 
 @pytest.mark.parametrize("wrong", ["a.b", "a:b", "a b", "-" * 3, "x" * 41, "ä"])

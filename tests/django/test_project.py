@@ -161,7 +161,7 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
     )
     site.env["DJANGO_SETTINGS_MODULE"] = "own_first"
     assert (
-        " postroom process_queue --shared"
+        " postroom process_queue --grace=8 --shared"
         in site.python("-m", "django", "postroom", "deploy", "supervisor", cwd=site.data).stdout
     )
     log = site.data / "log"
@@ -276,7 +276,7 @@ def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
     publish(1)
     deploy = [sys.executable, *admin, "postroom", "deploy", "supervisor", "--settings=own_settings"]
     printed = subprocess.run(deploy, cwd=site.data, env=site.env, capture_output=True, text=True).stdout
-    assert f"command={shlex.join(deploy[:4])} process_queue --shared\ndirectory={site.data}\n" in printed
+    assert f"command={shlex.join(deploy[:4])} process_queue --grace=8 --shared\ndirectory={site.data}\n" in printed
     command = [sys.executable, *admin, "process_queue", "--queue=parts", "--settings=own_settings"]
     with site.running(*command, cwd=site.data) as process:
         eventually(lambda: done() == "1 staging variable patched one\n")
@@ -455,7 +455,7 @@ def test_deploy(migrated: Site) -> None:
     printed.read_string(migrated.manage("postroom", "deploy", "supervisor"))
     program = printed["program:postroom-project-shared"]
     command, folder = shlex.split(program["command"]), Path(program["directory"])
-    assert command == [sys.executable, str(PROJECT / "manage.py"), "process_queue", "--shared"]
+    assert command == [sys.executable, str(PROJECT / "manage.py"), "process_queue", "--grace=8", "--shared"]
     assert folder == migrated.data
     assert program["environment"].startswith('DJANGO_SETTINGS_MODULE="conf.settings"')
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')

@@ -8,6 +8,9 @@ from msgspec import Struct
 
 from postroom.errors import SettingsError, did_you_mean
 
+ALL_INTERFACES: Final = "*"
+"""The host with which a server listens on every address, both IPv4 and IPv6."""
+
 _KEYWORD: Final = (
     r"(?i)(?:pass(?:word|wd|phrase)?|pwd|secret|token|api_?key|_key)(?:\s*=|%3D|[\"']\s*:|:\s)"
     r"|--pass(?:word)?\s"
@@ -155,7 +158,16 @@ def in_namespace(url: str, namespace: str) -> str:
             return url
         return f"{url}{'&' if query else '?'}namespace={namespace}"
     before, dot, suffix = url.rpartition(".") if "." in url.rpartition("/")[2] else (url, "", "")
-    return url if before.endswith(f".{namespace}") else f"{before}.{namespace}{dot}{suffix}"
+    if before.endswith(f".{namespace}"):
+        return url
+    added = f"{before}.{namespace}{dot}{suffix}"
+    if suffix == namespace and suffix not in ("db", "sqlite", "sqlite3"):
+        from pathlib import Path
+
+        # A name without an extension ends in its namespace. Releases up to 92c4fb24 added it again, and a file that
+        # they have created stays in use.
+        return added if Path(added.removeprefix("sqlite:///")).exists() else url
+    return added
 
 
 def namespace_of(url: str) -> str:

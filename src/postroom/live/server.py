@@ -5,6 +5,7 @@ neither, long polling with plain requests. Clients publish over the WebSocket, o
 """
 
 import asyncio
+import errno
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -15,6 +16,7 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.url import ALL_INTERFACES
 from postroom.extend import Broker
 
 from . import from_browsers, heartbeat
@@ -191,8 +193,14 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     """Opens the listening sockets for this host name. Connections get small buffers: clients send little, and unread
     data must not fill the kernel's memory. Raises OSError."""
     listening = []
-    for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE):
-        listening.append(socket.create_server(address[:2], family=family, backlog=4096))
+    name = None if host == ALL_INTERFACES else host
+    for family, _, _, _, address in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE):
+        try:
+            listening.append(socket.create_server(address[:2], family=family, backlog=4096))
+        except OSError as error:
+            if name is None and error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
+                continue  # IPv6 is disabled on this host
+            raise
         listening[-1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MAX_RECEIVED)
         listening[-1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
     return listening

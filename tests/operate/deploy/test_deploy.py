@@ -127,6 +127,14 @@ def test_the_pool_and_the_grace_period_go_to_the_consumer(local: Project, output
     assert set(re.findall(r"(?:stopwaitsecs|TimeoutStopSec)=(\d+)", text)) == {"3605"}
 
 
+def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project) -> None:
+    """PostgreSQL's client looks for certificates in the home, and Celery's tasks have no grace period by default."""
+    units, programs = (local.ok("deploy", output, "--user", "shopper") for output in ("systemd", "supervisor"))
+    assert set(re.findall(r"ProtectHome=(.*)", units)) == {"read-only"}
+    assert 'environment=HOME="/home/shopper"' in programs
+    assert (units + programs).count(" --grace=8 ") == (units + programs).count(" process_queue ")
+
+
 def test_two_applications_on_one_server_share_no_name(local: Project) -> None:
     """Otherwise the files of the second would replace those of the first, and its workers."""
     add_queue(local, "kettles", ", dedicated=True")

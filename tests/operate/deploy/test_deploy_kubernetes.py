@@ -1,7 +1,9 @@
 """``deploy kubernetes``. The soak ``deploy`` validates the manifests against the published schemas."""
 
+import asyncio
 import json
 import re
+import socket
 import time
 import urllib.request
 from pathlib import Path
@@ -9,9 +11,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from postroom.base.system.endpoint import serve
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
+from postroom.live.server import _listen
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import new_queue
@@ -68,7 +72,8 @@ def test_every_program_is_deployed_and_no_secret_is_printed(tmp_path: Path) -> N
         pod = deployments[name]["spec"]["template"]["spec"]
         (container,) = pod["containers"]
         assert pod["terminationGracePeriodSeconds"] == 66
-        assert {selects, "--grace=60.5", "--health=0.0.0.0:8080"} <= set(container["command"])
+        assert {selects, "--grace=60.5", "--health=*:8080"} <= set(container["command"])
+        assert ("--processes=1" in container["command"]) == (selects == "--shared")
         assert container["livenessProbe"]["httpGet"] == {"path": "/healthz", "port": 8080}
         referred = {each["name"] for each in container["env"] if "valueFrom" in each}
         assert referred == {"POSTROOM_BROKER", "POSTROOM_LIVE_SECRET", "POSTROOM_ALERTS"}
@@ -155,3 +160,23 @@ def test_on_rabbitmq_the_scaler_asks_the_exporter(rabbit_node, tmp_path: Path) -
     finally:
         exporter.terminate()
         exporter.communicate(timeout=PATIENCE)
+
+
+def test_the_address_of_the_pods_has_both_families(monkeypatch) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this host has no IPv6")
+    resolve = socket.getaddrinfo
+    # Without AI_PASSIVE, the result is the loopback addresses instead of the wildcards.
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda host, port, *_, **__: resolve(host, port, 0, socket.SOCK_STREAM)
+    )
+
+    async def of_endpoint() -> set[int]:
+        async with await serve(("*", 0), {}) as server:
+            return {each.family for each in server.sockets}
+
+    first, second = _listen("*", 0)
+    with first, second:
+        assert asyncio.run(of_endpoint()) == {first.family, second.family} == {socket.AF_INET, socket.AF_INET6}

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from postroom.base.url import ALL_INTERFACES
 from postroom.errors import SettingsError
 
 REQUEST_TIMEOUT: Final = 5.0  # for a request to arrive, and for its answer to leave
@@ -47,7 +48,10 @@ async def serve(address: tuple[str, int], pages: Mapping[str, Page], kind: str =
             open_now.pop(task, None)
             writer.close()
 
+    host, port = address
     try:
-        return await asyncio.start_server(answer, *address, limit=MAX_REQUEST_BYTES)
+        return await asyncio.start_server(
+            answer, None if host == ALL_INTERFACES else host, port, limit=MAX_REQUEST_BYTES
+        )
     except OSError as error:
-        raise SettingsError(f"cannot listen at {address[0]}:{address[1]}: {error.strerror}") from error
+        raise SettingsError(f"cannot listen at {host}:{port}: {error.strerror}") from error

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from postroom.base.url import ALL_INTERFACES
 from postroom.core.queues import registry
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 from postroom.core.runtime.runtime import broker, settings
@@ -22,7 +23,6 @@ HEALTH_PORT: Final = 8080
 METRICS_PORT: Final = 8009
 LIVE_PORT: Final = 8001
 MAIL_PORT: Final = 8024
-EVERYWHERE: Final = "0.0.0.0"  # noqa: S104 - probes and Services come from outside the pod
 SECRETS_FOLDER: Final = "/run/secrets/postroom"
 SECRETS_KEY: Final = "secrets"
 
@@ -38,6 +38,9 @@ def text(plan: Plan, image: str | None, namespace: str | None) -> str:
         )
     if namespace is None and not keda.asks_database():
         namespace = "default"  # KEDA runs elsewhere, so the exporter's address must name it
+    if plan.pool and not any(flag.startswith("--processes=") for flag in plan.pool):
+        # A pod has no CPU limit, so the pool would get a process for each core of the node.
+        plan = structs.replace(plan, pool=["--processes=1", *plan.pool])
     pods = Pods(_in_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace)
     documents = [pods.head()]
     for name, queues in queues_by_consumer().items():
@@ -99,9 +102,7 @@ class Pods:
         ``queues_by_consumer``."""
         plan, shared = self._plan, name == SHARED_CONSUMER
         command = plan.consumer("--shared" if shared else f"--queue={queues[0]}")
-        # Without --grace, Celery's tasks would get any time, and Kubernetes would kill them instead.
-        command = [word for word in command if not word.startswith("--grace=")]
-        command += [f"--grace={plan.grace:g}", f"--health={EVERYWHERE}:{HEALTH_PORT}"]
+        command.append(f"--health={ALL_INTERFACES}:{HEALTH_PORT}")
         deployment = self._deployment(name, command, HEALTH_PORT, "/healthz")
         del deployment["spec"]["replicas"]  # or each apply would undo the scaler's work
         backlog_url = f"http://{self._named('metrics')}.{self._namespace}.svc:{METRICS_PORT}/backlog"
@@ -114,16 +115,16 @@ class Pods:
     def others(self) -> list[str]:
         """Returns the manifests of the exporter, and of the relay and the servers that the application needs."""
         plan = self._plan
-        exporter = plan.verb("metrics", f"--serve={EVERYWHERE}:{METRICS_PORT}")
+        exporter = plan.verb("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}")
         found = [self._deployment("metrics", exporter, METRICS_PORT), self._service("metrics", METRICS_PORT)]
         if plan.outbox:
             found.append(self._deployment("relay", plan.verb("relay")))
         if plan.live:
-            live = plan.verb("live", f"--listen={EVERYWHERE}:{LIVE_PORT}")
+            live = plan.verb("live", f"--listen={ALL_INTERFACES}:{LIVE_PORT}")
             found.append(self._deployment("live", live, LIVE_PORT, ready_path="/live/health"))
             found.append(self._service("live", LIVE_PORT))
         if plan.mail_server:
-            found.append(self._deployment("mail", [*plan.mail_server, f"{EVERYWHERE}:{MAIL_PORT}"], MAIL_PORT))
+            found.append(self._deployment("mail", [*plan.mail_server, f"{ALL_INTERFACES}:{MAIL_PORT}"], MAIL_PORT))
             found.append(self._service("mail", MAIL_PORT))
         return [as_yaml(each, self._namespace) for each in found]
 

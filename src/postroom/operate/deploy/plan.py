@@ -89,9 +89,9 @@ class Plan(Programs):
     def consumer(self, which: str) -> list[str]:
         """Returns the command line that runs ``process_queue``. ``which`` is the flag that selects the queues; only
         ``--shared`` gets the flags of ``pool``."""
-        grace = [] if self.grace == DEFAULT_GRACE else [f"--grace={self.grace:g}"]
+        grace = f"--grace={self.grace:g}"  # without it, Celery's tasks would run until the consumer is killed
         verb = ["postroom", "process_queue"] if self.shadowed else ["process_queue"]
-        return [*self.command, *verb, *self.app, *grace, which, *(self.pool if which == "--shared" else [])]
+        return [*self.command, *verb, *self.app, grace, which, *(self.pool if which == "--shared" else [])]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""
@@ -113,6 +113,8 @@ class Plan(Programs):
         """Returns whether the commands need any path inside these folders."""
         path = self.environment.get("PYTHONPATH", "").split(os.pathsep)
         needed = [*self.command, self.directory, *self.written, sys.base_prefix, *filter(None, path)]
+        if secrets := settings().secrets:
+            needed.append(secrets)
         return any(Path(each).is_relative_to(folder) for each in needed for folder in folders)
 
 

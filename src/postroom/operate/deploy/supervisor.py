@@ -1,5 +1,6 @@
 """The configuration of supervisord."""
 
+import pwd
 import shlex
 
 from .plan import Plan
@@ -14,7 +15,9 @@ def text(plan: Plan) -> str:
         **({f"{plan.name}-shared": plan.consumer("--shared")} if plan.shared else {}),
         **{f"{plan.name}-queue@{queue}": plan.consumer(f"--queue={queue}") for queue in plan.dedicated},
     }
-    environment = ",".join(f'{name}="{value}"' for name, value in plan.environment.items())
+    # supervisord passes on its own HOME. PostgreSQL's client cannot use TLS if it may not read that folder.
+    variables = {"HOME": _home(plan.user), **plan.environment}
+    environment = ",".join(f'{name}="{value}"' for name, value in variables.items())
     printed = f"""\
 ; Postroom's workers, printed by `postroom deploy supervisor`. A new queue needs a restart.
 ; Print the file again after adding a queue that is dedicated=True, live events, or mails that are received.
@@ -32,7 +35,7 @@ programs={",".join(programs)}
 command={literal(shlex.join(command))}
 directory={literal(plan.directory)}
 user={plan.user}
-{f"environment={literal(environment)}" if environment else "; no environment is needed"}
+environment={literal(environment)}
 autostart=true
 autorestart=true
 startsecs=3
@@ -44,3 +47,10 @@ redirect_stderr=true
 stdout_logfile=/var/log/supervisor/{name}.log
 """
     return printed
+
+
+def _home(user: str) -> str:
+    try:
+        return pwd.getpwnam(user).pw_dir
+    except KeyError:  # the file is for another host
+        return f"/home/{user}"

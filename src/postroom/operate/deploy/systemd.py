@@ -54,7 +54,6 @@ def service(plan: Plan, name: str, what: str, command: str, more: str = "") -> s
     unit = f"{plan.name}-{name}.service"
     environment = "".join(f"Environment={_quoted(f'{n}={v}')}\n" for n, v in plan.environment.items())
     written = "".join(f"ReadWritePaths={_quoted(f'-{folder}')}\n" for folder in plan.written)
-    home = "read-only" if plan.within("/home", "/root") else "yes"
     tmp = "no" if plan.within("/tmp", "/var/tmp") else "yes"  # noqa: S108 - the service must see the project
     return f"""
 # file: /etc/systemd/system/{unit}
@@ -75,7 +74,8 @@ WorkingDirectory={literal(plan.directory)}
 {environment}NoNewPrivileges=yes
 ProtectSystem=strict
 # It may write only here. To add folders: systemctl edit {unit}
-{written}ProtectHome={home}
+{written}# PostgreSQL's client cannot use TLS if it is denied access to ~/.postgresql.
+ProtectHome=read-only
 PrivateTmp={tmp}
 ProtectKernelTunables=yes
 ProtectKernelModules=yes

@@ -33,7 +33,7 @@ class Command(BaseCommand):
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        server = await loop.create_server(lambda: Server(loop), host, port)
+        server = await loop.create_server(lambda: Server(loop), "" if host == "*" else host, port)
         name, port = server.sockets[0].getsockname()[:2]
         self.stdout.write(f"receiving mails on {name}:{port}")
         self.stdout.flush()
