@@ -105,6 +105,18 @@ class CeleryExtension(Extension):
         if queue.startswith(CELERY_PREFIX):
             endings.record(self.app, queue, message)
 
+    def event_names(self) -> Iterator[tuple[str, str]]:
+        for name, task in self.app.tasks.items():
+            if name.startswith("celery."):
+                continue
+            options = {"queue": queue} if (queue := getattr(task, "queue", None)) else {}
+            try:
+                routed = celery_queue(self.app.amqp.router.route(options, name, task_type=task)["queue"].name)
+            except Exception:  # noqa: BLE001, S112 - the application's router may need the arguments of a call
+                continue
+            if routed in current().registry.assignments:
+                yield routed, name[:MAX_NAME_LENGTH]
+
     def move_in(self, url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[tuple[str, int]]:
         from .move import move  # only the command needs it
 

@@ -224,6 +224,11 @@ class Extension:
         ``broker``, and report the warnings and problems."""
         return ()
 
+    def event_names(self) -> Iterable[tuple[str, str]]:
+        """Returns the queue and the name of each kind of event that is expected, so that its counters exist before
+        its first attempt."""
+        return ()
+
     def erase_event(
         self, erasure: "Erasure", queue: str, event_id: str, proceed: Callable[[], bool | None]
     ) -> bool | None:

@@ -193,11 +193,17 @@ class MetricsReader:
     def today_by_name(self) -> dict[str, dict[str, AttemptCounts]]:
         """Returns the counts since midnight UTC of the events that have a name, by queue and name."""
         with self._lock:
-            (today,) = self._numbers.summary.named.latest()
+            _, today = self._numbers.summary.named.latest()
             return {
                 queue: {name: AttemptCounts.total([named[name]]) for name in sorted(named)}
                 for queue, named in today.items()
             }
+
+    def names_of_yesterday(self) -> list[tuple[str, str]]:
+        """Returns each queue and name for which attempts were counted on the previous day."""
+        with self._lock:
+            yesterday, _ = self._numbers.summary.named.latest()
+            return [(queue, name) for queue, names in yesterday.items() for name in names]
 
     def last_hour(self, queue: str) -> list[Interval]:
         """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 60 buckets of a minute, the oldest first. They
@@ -288,7 +294,7 @@ class _Numbers:
         self.day_backlog = _Steps(900, 96, int)
         self._backlogs = _Steps(60, 2, dict[ConsumerId, Backlog])
         self.days = _Steps(DAY, 2, Counts)
-        self.named = _Steps(DAY, 1, dict[str, Outcomes])
+        self.named = _Steps(DAY, 2, dict[str, Outcomes])
         self.releases: defaultdict[str, list[Release]] = defaultdict(list)
 
     def add(self, record: MetricsRecord, published: float) -> None:

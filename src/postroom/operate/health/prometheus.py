@@ -4,12 +4,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Final
 
+from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.metrics_records import BOUNDS, Counts, Outcomes
-from postroom.core.runtime.runtime import settings
+from postroom.core.consumer.metrics_records import BOUNDS, MAX_NAMES, Counts, Outcomes
+from postroom.core.queues import registry
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.runtime import current, settings
 from postroom.errors import BrokerError
 from postroom.operate.events import OutboxState, read_outboxes
 
@@ -20,6 +24,9 @@ from .problems import ProblemFinder
 
 PROMETHEUS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The content type."""
+
+COUNTS_TIMEOUT: Final = 1.0
+"""Seconds to wait until the consumers' earlier counts have been read."""
 
 OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped")
 
@@ -36,13 +43,13 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
     except BrokerError:
         listed = QueueListing([], None)
     up = listed.delayed is not None or any(state.figures for state in listed.queues)
-    parts = [_family("broker_up", "gauge", "1 if the broker answers, and 0 if not.", [({}, int(up))])]
+    parts = [broker_up(up)]
     if up:
-        parts += [
-            *_now(listed),
-            *_since_midnight(history.today()),
-            *_by_name(history.today_by_name()),
-        ]
+        parts += _now(listed)
+    if up and history.wait(COUNTS_TIMEOUT):  # Prometheus would take incomplete counts for a reset
+        # Counters start at zero, because increase() does not see the first value of a series.
+        zeros = {each.queue: Counts() for each in listed.queues if not is_stream(each.queue)}
+        parts += [*_since_midnight(zeros | history.today()), *_by_name(_counts_of_known_names(history))]
     parts.append(problems(finder.find(listed if up else None)))
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
@@ -50,6 +57,20 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
         clients = [({"server": each.label.removesuffix(" clients")}, each.value) for each in measures]
         parts.append(_family("live_connections", "gauge", "Browsers connected to the live server.", clients))
     return "".join(parts)
+
+
+def incomplete_text(up: bool, outboxes: list[OutboxState]) -> str:
+    """Returns what is served if ``prometheus_text`` takes too long. ``up`` says whether the broker answers."""
+    if up:
+        problem = Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "metrics", "reading them takes too long")
+    else:
+        problem = Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", "it does not answer")
+    return "".join([broker_up(up), problems([problem]), *_in_outboxes(outboxes)])
+
+
+def broker_up(up: bool) -> str:
+    """Returns the metric ``postroom_broker_up``, with which every text begins."""
+    return _family("broker_up", "gauge", "1 if the broker answers, and 0 if not.", [({}, int(up))])
 
 
 def _now(listed: QueueListing) -> Iterator[str]:
@@ -109,6 +130,19 @@ def _since_midnight(today: Mapping[str, Counts]) -> Iterator[str]:
     yield _family("executors_started_total", "counter", "Executors that were started.", started)
     died = [({"queue": queue}, counts.died) for queue, counts in today.items()]
     yield _family("executors_died_total", "counter", "Executors that ended without being told to.", died)
+
+
+def _counts_of_known_names(history: MetricsReader) -> dict[str, dict[str, Outcomes]]:
+    """Returns today's counts by queue and name, with zeros for names that are declared or were used yesterday."""
+    known = history.names_of_yesterday()
+    known += [(queue, job) for queue, assignment in registry.assignments().items() for job in assignment.jobs]
+    for extension in current().extensions.select(Extension.event_names):
+        known += extension.event_names()
+    counts: dict[str, dict[str, Outcomes]] = {queue: dict(each) for queue, each in history.today_by_name().items()}
+    for queue, name in known:
+        if len(of_queue := counts.setdefault(queue, {})) < MAX_NAMES:
+            of_queue.setdefault(name, Outcomes())
+    return counts
 
 
 def _by_name(today: Mapping[str, Mapping[str, Outcomes]]) -> Iterator[str]:

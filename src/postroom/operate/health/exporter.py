@@ -1,0 +1,72 @@
+"""Answers Prometheus's scrapes in time, however long the broker takes."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from postroom.base.system.threads import in_background
+from postroom.brokers.base import Broker
+from postroom.operate.events import read_outboxes
+
+from .prometheus import broker_up, incomplete_text
+
+SCRAPE_TIMEOUT: Final = 8.0
+"""Seconds in which a scrape is answered. Prometheus waits for 10 by default."""
+MAX_AGE: Final = 90.0
+"""Seconds for which the previous metrics are served while the broker answers, but slowly."""
+
+T = TypeVar("T")
+
+
+class Exporter:
+    """Serves the metrics that ``collect`` returns. Concurrent scrapes share one call of it."""
+
+    def __init__(self, broker: Broker, collect: Callable[[], str]) -> None:
+        self._metrics = _SharedCall(collect)
+        self._ping = _SharedCall(broker.delayed)
+        self._outboxes = _SharedCall(read_outboxes)
+
+    async def scrape(self) -> str:
+        """Returns the metrics within ``SCRAPE_TIMEOUT``, or as much as is known by then. Raises what ``collect``
+        raises."""
+        metrics = self._metrics.start()
+        await asyncio.wait([metrics], timeout=SCRAPE_TIMEOUT * 0.25)
+        if metrics.done():
+            return metrics.result()
+        # One short request distinguishes a silent broker from a collection that is only slow.
+        ping, outboxes = self._ping.start(), self._outboxes.start()
+        await asyncio.wait([metrics], timeout=SCRAPE_TIMEOUT * 0.75)
+        if metrics.done():
+            return metrics.result()
+        is_up, previous = _has_succeeded(ping), self._metrics.recent_result()
+        if is_up and previous and previous.startswith(broker_up(True)):
+            return previous
+        return incomplete_text(is_up, outboxes.result() if _has_succeeded(outboxes) else [])
+
+
+class _SharedCall(Generic[T]):
+    """Calls a blocking function on a daemon thread, never twice at the same time."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._function = function
+        self._call: asyncio.Future[T] | None = None
+        self._result: T | None = None
+        self._returned = 0.0
+
+    def start(self) -> asyncio.Future[T]:
+        """Returns the call in flight, or else starts one."""
+        if self._call is None or self._call.done():
+            self._call = asyncio.wrap_future(in_background(self._function, "postroom-scrape"))
+            self._call.add_done_callback(self._keep)
+        return self._call
+
+    def recent_result(self) -> T | None:
+        return self._result if time.monotonic() - self._returned < MAX_AGE else None
+
+    def _keep(self, call: asyncio.Future[T]) -> None:
+        self._result, self._returned = call.result() if _has_succeeded(call) else None, time.monotonic()
+
+
+def _has_succeeded(call: asyncio.Future[T]) -> bool:
+    return call.done() and call.exception() is None
