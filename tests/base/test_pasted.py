@@ -16,8 +16,9 @@ from postroom.brokers.rabbitmq import address as rabbitmq
 from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
 from postroom.live import token
+from postroom.operate.health.alert_delivery import send
 from postroom.operate.health.alert_incidents import Incident
-from postroom.operate.health.alert_messages import AlertMessage, send
+from postroom.operate.health.alert_messages import AlertMessage
 
 from .test_url import own_settings  # noqa: F401
 

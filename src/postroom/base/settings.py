@@ -143,7 +143,9 @@ def _alerts(value: object, source: str) -> str:
     url = with_escaped_login(bare_url(str(value)))
     found = re.fullmatch(r"(http|smtp)s?://(?:[^/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{0,5})?([/?#].*)?", url)
     kind, path = (found[1], found[2] or "") if found else ("", "")
-    if not url.isprintable() or not ((kind == "http" and " " not in path) or (kind == "smtp" and "@" in path)):
+    if not url.isprintable() or not (
+        (kind == "http" and " " not in path) or (kind == "smtp" and "@" in path.partition("?")[0])
+    ):
         raise SettingsError(  # it is a secret, so it is not quoted
             f"alerts from {source} must be a webhook (https://…), or a mail server with an address, such as"
             " smtp://localhost/ops@example.com"
@@ -152,6 +154,8 @@ def _alerts(value: object, source: str) -> str:
         raise SettingsError(
             f"alerts from {source} has the unknown option {option[1]!r}: remove it, and write smtps:// to require TLS"
         )
+    if kind == "smtp" and re.search(r"[?&]from=(?![^&]+(?:@|%40)[^&])", path):
+        raise SettingsError(f"alerts from {source} has a sender that is no address: write ?from=app@example.com")
     return url
 
 

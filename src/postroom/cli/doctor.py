@@ -5,7 +5,7 @@ from typing import Any
 
 from postroom.base.finding import Finding
 from postroom.base.text.printable import json_line, safe, safe_record
-from postroom.operate.health import diagnose_application
+from postroom.operate.health import diagnose_application, send_test_alert
 
 from .app_and_broker import settings_for
 from .verbs import typed
@@ -15,13 +15,14 @@ COLOURS = {"ok": "32", "warning": "33", "problem": "31"}
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object per finding")
+    parser.add_argument("--test-alert", action="store_true", help="only send a test alert, and show the answer")
 
 
 def run(args: Any) -> int:
     """Prints the findings, and returns exit status 1 if any is a problem."""
     settings_for(args)
     problems = 0
-    for finding in diagnose_application():
+    for finding in [send_test_alert()] if args.test_alert else diagnose_application():
         problems += finding.level == "problem"
         print(json_line(finding) if args.json else _line(finding), flush=True)
     return int(problems > 0)

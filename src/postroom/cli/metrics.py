@@ -3,7 +3,7 @@
 import asyncio
 import signal
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -33,6 +33,7 @@ def run(args: Any) -> None:
     broker = broker_for(args)
     from postroom.operate.health import (
         PROMETHEUS_CONTENT_TYPE,
+        Exporter,
         MetricsReader,
         ProblemFinder,
         backlog_as_json,
@@ -43,11 +44,10 @@ def run(args: Any) -> None:
     history = MetricsReader(broker)
     try:
         if args.serve is not None:
-            pages = {
-                "/metrics": lambda: prometheus_text(broker, history, finder),
-                "/backlog": lambda: backlog_as_json(broker),
-            }
-            asyncio.run(_serve(args.serve, pages, PROMETHEUS_CONTENT_TYPE))
+            exporter = Exporter(broker, partial(prometheus_text, broker, history, finder))
+            asyncio.run(
+                _serve(args.serve, exporter.scrape, partial(backlog_as_json, broker), PROMETHEUS_CONTENT_TYPE)
+            )
             return
         if not history.wait(READ_TIMEOUT):
             why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
@@ -57,21 +57,27 @@ def run(args: Any) -> None:
         history.close()
 
 
-async def _serve(listen: tuple[str, int], pages: Mapping[str, Callable[[], str]], kind: str) -> None:
+async def _serve(
+    listen: tuple[str, int], scrape: Callable[[], Awaitable[str]], read_backlog: Callable[[], str], kind: str
+) -> None:
     from postroom.base.system.endpoint import serve
 
     stopped = asyncio.Event()
+    one_at_a_time = asyncio.Lock()
 
-    async def page(read: Callable[[], str], one_at_a_time: asyncio.Lock) -> tuple[int, str]:
+    async def backlog() -> str:
         async with one_at_a_time:
-            try:
-                return 200, await asyncio.to_thread(read)
-            except PostroomError as error:
-                return 503, f"{error}\n"
+            return await asyncio.to_thread(read_backlog)
+
+    async def page(read: Callable[[], Awaitable[str]]) -> tuple[int, str]:
+        try:
+            return 200, await read()
+        except PostroomError as error:
+            return 503, f"{error}\n"
 
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    server = await serve(listen, {path: partial(page, read, asyncio.Lock()) for path, read in pages.items()}, kind)
+    server = await serve(listen, {"/metrics": partial(page, scrape), "/backlog": partial(page, backlog)}, kind)
     show(f"serving metrics on {url(*listen)}/metrics", flush=True)
     await stopped.wait()
     server.close()

@@ -138,7 +138,7 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
 
 
 def test_the_doctor_looks_at_it(shop: Shop) -> None:
-    assert "nothing waits; no relay runs" in shop.ok("doctor")
+    assert "it is empty; no relay runs" in shop.ok("doctor")
     shop.commit(shop.invites, [70, 3])
     ill = shop.command("doctor")
     assert ill.status == 1
@@ -147,7 +147,7 @@ def test_the_doctor_looks_at_it(shop: Shop) -> None:
     assert "to fix it: postroom relay" in ill.out
     relay = shop.start("relay")
     try:
-        fine = "ok       outbox shop:connect: nothing waits, 1 relay\n"
+        fine = "ok       outbox shop:connect: it is empty; 1 relay running\n"
         eventually(lambda: fine in shop.command("doctor").out, relay)
     finally:
         relay.terminate()

@@ -25,10 +25,11 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, SettingsError
-from postroom.operate.health import alerts
+from postroom.operate.health import ProblemFinder, alerts
 from postroom.operate.health.alert_checker import Checker, Findings
+from postroom.operate.health.alert_delivery import send
 from postroom.operate.health.alert_incidents import HOUR, RESOLVE, Alert, Incident, compare
-from postroom.operate.health.alert_messages import AlertMessage, send
+from postroom.operate.health.alert_messages import AlertMessage
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import ROOT, Stage
@@ -115,11 +116,21 @@ def consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environment: s
     return stage.fork(*words, POSTROOM_ALERTS=webhook.address, PYTHONPATH=path, **environment)
 
 
-def test_one_consumer_tells_it_once_and_then_its_end(stage: Stage, webhook: Webhook) -> None:
+def test_one_consumer_tells_it_once_and_then_its_end(
+    stage: Stage, webhook: Webhook, monkeypatch: pytest.MonkeyPatch
+) -> None:
     webhook.away = True
     consumers = [consumer(stage, webhook) for _ in range(2)]
     stage.publish("mails", "no address")
-    stage.until(lambda: webhook.refused)
+    if not stage.broker.polls_cheaply:
+        monkeypatch.setenv("POSTROOM_ALERTS", webhook.address)
+
+    def undelivered() -> str:
+        found = ProblemFinder(stage.broker).find()
+        return "".join(each.what for each in found if each.state is CheckState.UNDELIVERED_ALERT)
+
+    stage.until(lambda: webhook.refused > 4)
+    stage.until(lambda: "the webhook answered 500" in undelivered())
     webhook.away = False
     stage.until(lambda: webhook.told)
     (problem,) = webhook.bodies[0]["problems"]
@@ -127,9 +138,10 @@ def test_one_consumer_tells_it_once_and_then_its_end(stage: Stage, webhook: Webh
     assert problem["url"] == "https://example.com/queues/dead/?queue=mails"
     stage.broker.purge_dead("mails")
     stage.until(webhook.resolved)
+    assert not undelivered()
     assert webhook.told == webhook.resolved() == [("mails", "dead-letters")]
     assert [stage.stop(each) for each in consumers] == [0, 0]
-    assert "nobody could be told" in stage.log()
+    assert "an alert was not delivered" in stage.log()
     assert "secret" not in stage.log()
 
 
@@ -387,8 +399,9 @@ def test_only_a_mail_server_with_a_valid_certificate_gets_the_password(
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     with MailServer(tls=tls) as from_start, MailServer(starttls=tls) as later:
         for scheme, server in (("smtps", from_start), ("smtp", later)):
-            with pytest.raises(ssl.SSLCertVerificationError):
-                send(f"{scheme}://ada:secret@127.0.0.1:{server.port}/ops@example.com", MESSAGE)
+            receipt = send(f"{scheme}://ada:secret@127.0.0.1:{server.port}/ops@example.com", MESSAGE)
+            assert not receipt.accepted
+            assert "CERTIFICATE_VERIFY_FAILED" in receipt.answer
         send(f"smtp://127.0.0.1:{later.port}/ops@example.com", MESSAGE)  # as a local mail server has it
         authority.cert_pem.write_to_path(tmp_path / "authority.pem")
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "authority.pem"))

@@ -57,6 +57,7 @@ class CheckState(enum.StrEnum):
     NO_LIVE_SERVER = "no-live-server"
     CANNOT_CHECK = "cannot-check"
     OLD_FILE = "old-file"
+    UNDELIVERED_ALERT = "undelivered-alert"
     OFTEN_FAILING = "often-failing"
     DROPPED = "dropped"
     OLD_PAUSE = "old-pause"

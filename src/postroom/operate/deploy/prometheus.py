@@ -39,6 +39,7 @@ _PROBLEMS = {
     CheckState.DELAYS_BLOCKED: "delayed events and retries are held up",
     CheckState.NO_LIVE_SERVER: "the live server does not answer",
     CheckState.NO_DATABASE: "the database cannot be reached",
+    CheckState.UNDELIVERED_ALERT: "the webhook or the mail server does not accept them",
     CheckState.NO_TABLES: "Postroom's tables are missing",
     CheckState.CANNOT_CHECK: "it cannot be checked",
 }

@@ -16,6 +16,7 @@ __all__ = [
     "CheckResult",
     "DelayedCounter",
     "DelayedCounts",
+    "Exporter",
     "Interval",
     "ListedQueue",
     "Measure",
@@ -43,18 +44,27 @@ __all__ = [
     "queues_by_consumer",
     "run_schedule_now",
     "send_alerts",
+    "send_test_alert",
     "worker_status",
 ]
 
 if TYPE_CHECKING:
-    from .alerts import ALERTS_STREAM, send_alerts
+    from .alerts import send_alerts
     from .backlog import SHARED_CONSUMER, backlog_as_json, kubernetes_label, queues_by_consumer
     from .delayed import DELAYED_SAMPLE_SIZE, DelayedCounter, DelayedCounts, is_retry
-    from .doctor import diagnose_application, diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
+    from .doctor import (
+        diagnose_application,
+        diagnose_extensions,
+        diagnose_password_in_url,
+        diagnose_secrets_file,
+        send_test_alert,
+    )
+    from .exporter import Exporter
     from .figures import figures_of_listed_queue
     from .listing import REPORT_TIMEOUT, ListedQueue, QueueListing, list_queues, list_queues_in_broker
     from .metrics import ALL_QUEUES, AttemptCounts, Interval, MetricsReader, percentile
     from .problems import ProblemFinder
+    from .problems.alerts import ALERTS_STREAM
     from .prometheus import PROMETHEUS_CONTENT_TYPE, prometheus_text
     from .queue_checks import check_queues
     from .run_checks import (
@@ -72,7 +82,7 @@ else:
     __getattr__ = lazy_names(
         __name__,
         {
-            ".alerts": ("ALERTS_STREAM", "send_alerts"),
+            ".alerts": ("send_alerts",),
             ".backlog": ("SHARED_CONSUMER", "backlog_as_json", "kubernetes_label", "queues_by_consumer"),
             ".delayed": ("DELAYED_SAMPLE_SIZE", "DelayedCounter", "DelayedCounts", "is_retry"),
             ".doctor": (
@@ -80,11 +90,14 @@ else:
                 "diagnose_extensions",
                 "diagnose_password_in_url",
                 "diagnose_secrets_file",
+                "send_test_alert",
             ),
+            ".exporter": ("Exporter",),
             ".figures": ("figures_of_listed_queue",),
             ".listing": ("ListedQueue", "QueueListing", "REPORT_TIMEOUT", "list_queues", "list_queues_in_broker"),
             ".metrics": ("ALL_QUEUES", "AttemptCounts", "Interval", "MetricsReader", "percentile"),
             ".problems": ("ProblemFinder",),
+            ".problems.alerts": ("ALERTS_STREAM",),
             ".prometheus": ("PROMETHEUS_CONTENT_TYPE", "prometheus_text"),
             ".queue_checks": ("check_queues",),
             ".run_checks": (

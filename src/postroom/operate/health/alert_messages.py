@@ -1,19 +1,11 @@
-"""Writes an alert, and delivers it to a webhook or a mail server."""
+"""Writes an alert as text, and as JSON for webhooks."""
 
-import base64
-import json
 import re
 import socket
-import ssl
 import time
-from collections.abc import Sequence
-from email.message import EmailMessage
-from email.utils import formatdate
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from smtplib import SMTP, SMTP_SSL
 from typing import Any, Final
-from urllib.parse import SplitResult, unquote, urlsplit
-from urllib.request import Request, urlopen
 
 from msgspec import Struct
 
@@ -24,19 +16,21 @@ from postroom.core.runtime import runtime
 
 from .alert_incidents import Alert, Incident, Reason
 
-TIMEOUT: Final = 10.0
-"""Seconds that the mail server or the webhook may take for each step."""
 MAX_LINES: Final = 20
 """The number of problems in the text, and of resolved ones. The JSON has all of them."""
 MAX_LENGTH: Final = 1500
 """The number of characters of a problem's description."""
+MAX_CHAT_LENGTH: Final = 16_000
+MAX_DISCORD_LENGTH: Final = 2000
+"""The length of the whole text in UTF-16 code units. Discord refuses a longer message."""
 
 _CHAT_SYNTAX: Final = re.compile(r"(?<![A-Za-z0-9])@(?=\w)|\](?=\()")
 """Matches what Mattermost and others read as a mention or as a link with a text."""
 
 
 class AlertMessage(Struct):
-    """What people are told after one check. ``resolved`` has the incidents by their keys."""
+    """What people are told after one check. ``resolved`` has the incidents by their keys. A message without
+    any alert or incident is a test."""
 
     alerts: Sequence[Alert]
     resolved: dict[str, Incident] = {}
@@ -45,28 +39,48 @@ class AlertMessage(Struct):
     def subject(self) -> str:
         titles = [f"{each.problem.subject}: {each.problem.state.value}" for each in self.alerts]
         titles = titles or [f"resolved: {each.subject}: {each.state}" for each in self.resolved.values()]
+        titles = titles or ["test alert"]
         return safe(f"Postroom: {titles[0]}") + (f" and {len(titles) - 1} more" if len(titles) > 1 else "")
 
-    def text(self) -> str:
+    def text(self, max_length: int = MAX_LENGTH, max_lines: int = MAX_LINES) -> str:
+        if not self.alerts and not self.resolved:
+            return f"This is a test, and needs no action. {_where()}.\n{self._url('') or ''}".rstrip()
         problems = [
-            f"{each['queue']}: {each['what']} [{each['state']}]"
+            f"{each['queue']}: {clipped(each['what'], max_length)} [{each['state']}]"
             + ("" if each["reason"] == Reason.NEW else f" ({each['reason']})")
             + (f"; next: {each['next']}" if each["next"] else "")
             + (f"\n  {each['url']}" if each["url"] else "")
             for each in map(self._problem, self.alerts)
         ]
-        resolved = [f"Resolved: {each['queue']}: {each['what']} [{each['state']}]" for each in self._resolved()]
-        lines = [*_shortened(problems), *_shortened(resolved)]
+        resolved = [
+            f"Resolved: {each['queue']}: {clipped(each['what'], max_length)} [{each['state']}]"
+            for each in self._resolved()
+        ]
+        lines = [*_shortened(problems, max_lines), *_shortened(resolved, max_lines)]
         if self.alerts:
             lines.append(f"{_where()}. postroom help {self.alerts[0].problem.state.value} says what to do.")
         return "\n".join(lines)
 
     def json(self) -> dict[str, Any]:
         return {
-            "text": _for_chat(f"{self.subject()}\n{self.text()}"),
+            "text": self._fitted(_for_chat, MAX_CHAT_LENGTH),
             "problems": [self._problem(each) for each in self.alerts],
             "resolved": self._resolved(),
         }
+
+    def json_for_discord(self) -> dict[str, Any]:
+        return {"content": self._fitted(_for_discord, MAX_DISCORD_LENGTH), "allowed_mentions": {"parse": []}}
+
+    def _fitted(self, escape: Callable[[str], str], limit: int) -> str:
+        """Returns the escaped subject and text in at most ``limit`` UTF-16 code units. It shortens the descriptions
+        before it leaves out problems."""
+        shorter = [(length, MAX_LINES) for length in (MAX_LENGTH, 800, 400, 200)]
+        fewer = [(100, lines) for lines in range(MAX_LINES, 0, -1)]
+        for max_length, max_lines in [*shorter, *fewer]:
+            text = escape(f"{self.subject()}\n{self.text(max_length, max_lines)}")
+            if len(text.encode("utf-16-le", "replace")) <= 2 * limit:
+                return text
+        return text[: limit // 2]
 
     def _problem(self, alert: Alert) -> dict[str, Any]:
         problem, what = alert.problem, alert.problem.sentence()
@@ -101,47 +115,15 @@ class AlertMessage(Struct):
         return None if self.dashboard_url is None else f"{self.dashboard_url.rstrip('/')}/{path}"
 
 
-def send(url: str, message: AlertMessage) -> None:
-    """Sends a mail, or calls the webhook with JSON. Raises OSError, HTTPException or ValueError."""
-    parts = urlsplit(url)
-    if parts.scheme not in ("http", "https"):
-        _send_mail(parts, message)
-        return
-    body = json.dumps(message.json()).encode()
-    login, _, host = parts.netloc.rpartition("@")
-    url = url.replace(parts.netloc, host, 1)
-    request = Request(url, body, {"Content-Type": "application/json"})  # noqa: S310 - the settings allow no others
-    if login:
-        credentials = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}"
-        request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(credentials.encode()).decode()}")
-    urlopen(request, timeout=TIMEOUT).close()  # noqa: S310
+def _shortened(lines: list[str], max_lines: int) -> list[str]:
+    rest = len(lines) - max_lines
+    return lines if rest <= 0 else [*lines[:max_lines], f"… and {rest:,} more"]
 
 
-def _send_mail(parts: SplitResult, message: AlertMessage) -> None:
-    mail = EmailMessage()
-    # The email package would decode an encoded word, which can contain a line break.
-    mail["Subject"] = message.subject().replace("=?", "= ?")
-    mail["To"], mail["From"], mail["Date"] = parts.path[1:], parts.path[1:], formatdate()
-    mail.set_content(message.text())
-    host, port = parts.hostname or "", parts.port or 0
-    verified = ssl.create_default_context()
-    with (
-        SMTP_SSL(host, port, timeout=TIMEOUT, context=verified)
-        if parts.scheme == "smtps"
-        else SMTP(host, port, timeout=TIMEOUT)
-    ) as server:
-        server.ehlo()
-        if parts.scheme == "smtp" and server.has_extn("starttls"):
-            # A local mail server often has a certificate that nobody has signed. That matters only for a password.
-            server.starttls(context=verified if parts.username else None)
-        if parts.username:
-            server.login(unquote(parts.username), unquote(parts.password or ""))
-        server.send_message(mail)
-
-
-def _shortened(lines: list[str]) -> list[str]:
-    rest = len(lines) - MAX_LINES
-    return lines if rest <= 0 else [*lines[:MAX_LINES], f"… and {rest:,} more"]
+def _for_discord(text: str) -> str:
+    """Escapes Markdown except in URLs, and interrupts mentions and links with a zero-width space."""
+    escaped = re.sub(r"(https?://[\w./:?&=%~-]+)|[\\*_~`|<]", lambda found: found[1] or f"\\{found[0]}", text)
+    return _CHAT_SYNTAX.sub("\\g<0>\u200b", escaped)
 
 
 def _for_chat(text: str) -> str:

@@ -18,7 +18,6 @@ import tempfile
 import threading
 import time
 from contextlib import suppress
-from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 
@@ -34,12 +33,13 @@ from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 
 from .alert_checker import Checker, Findings
+from .alert_delivery import send
 from .alert_incidents import NOTHING_KNOWN, Incident, compare
-from .alert_messages import AlertMessage, send
+from .alert_messages import AlertMessage
+from .problems.alerts import ALERTS_STREAM
 
 log = logging.getLogger("postroom")
 
-ALERTS_STREAM: Final = "alerts.stream"
 EVERY: Final = 30.0
 """Seconds from one check to the next."""
 LEASE: Final = 90.0
@@ -56,6 +56,7 @@ RESIGN_TIMEOUT: Final = 1.0
 
 class Record(Struct):
     """An entry of the stream. ``at`` is in seconds since the epoch. ``leader`` is empty if the author has stopped.
+    ``delivery_error`` says why the latest alert was not delivered, for the list of problems.
 
     Releases 9828227 and ad953c2 read ``number``, ``at`` and ``incidents``. They send no alerts while records are
     being added."""
@@ -66,6 +67,7 @@ class Record(Struct):
     leader: str = ""
     consumers: int = 0
     open: dict[str, Incident] = {}
+    delivery_error: str = ""
 
 
 async def send_alerts(broker: Broker, url: str) -> None:
@@ -99,6 +101,8 @@ class Watcher:
         self._unshared = False  # it has checked, and could not store the result
         self._failures = 0  # turns in a row in which the stream could not be used
         self._failure = ""
+        self._delivery_error = ""
+        self._was_partial = False  # its latest alert has reached only some of the recipients
 
     def run(self) -> None:
         pause = EVERY * random.uniform(0.25, 0.5)
@@ -153,6 +157,7 @@ class Watcher:
         self._newest = record
         if not self._unshared and record.leader != self._name:
             self._incidents, self._consumers = record.open, record.consumers
+            self._delivery_error = record.delivery_error
 
     def _is_leader(self) -> bool:
         return self._leads and self._newest.leader == self._name
@@ -175,7 +180,9 @@ class Watcher:
     def _append(self, leader: str) -> None:
         if leader and self._stopped.is_set():
             return
-        record = Record(self._newest.number + 1, time.time(), {}, leader, self._consumers, self._incidents)
+        record = Record(
+            self._newest.number + 1, time.time(), {}, leader, self._consumers, self._incidents, self._delivery_error
+        )
         self._broker.publish(
             ALERTS_STREAM, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, WRITE_TIMEOUT
         )
@@ -191,13 +198,13 @@ class Watcher:
         return self._failures > 1 and self._ticket < chance and self._host_lock.acquire()
 
     def _report(self, findings: Findings) -> None:
-        """Updates the incidents, and sends the alerts that are due. If sending fails, logs that, and they stay
-        due."""
+        """Updates the incidents, and sends the alerts that are due. If sending fails, they stay due, and the
+        failure is logged and kept for the next record."""
         if self._stopped.is_set():
             return
         self._dashboard_url = findings.dashboard_url or self._dashboard_url
         self._consumers = findings.consumers or self._consumers
-        problems = findings.problems
+        problems = [each for each in findings.problems if each.state is not CheckState.UNDELIVERED_ALERT]
         if self._failures and not any(problem.state in NOTHING_KNOWN for problem in problems):
             what = f"the stream {ALERTS_STREAM} cannot be used: {self._failure}"
             problems.append(Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, "postroom doctor"))
@@ -206,13 +213,16 @@ class Watcher:
         if any(each.seen == 1 and not each.told and not each.undelivered for each in result.incidents.values()):
             self._checker.close()  # a new process must confirm it, because a reload may have removed the queue
         if not result.alerts and not result.resolved:
+            if not self._was_partial and not any(each.undelivered for each in result.incidents.values()):
+                self._delivery_error = ""
             return
         message = AlertMessage(result.alerts, result.resolved, self._dashboard_url)
-        try:
-            send(self._url, message)
-        except (OSError, HTTPException, ValueError) as error:
-            log.error("alerts: nobody could be told, so it is tried again (%s): %s", error, message.text())
-        else:
+        receipt = send(self._url, message)
+        self._was_partial = receipt.partial
+        self._delivery_error = receipt.answer if receipt.partial or not receipt.accepted else ""
+        if self._delivery_error:
+            log.error("an alert was not delivered (%s): %s", receipt.answer, message.text())
+        if receipt.accepted:
             self._incidents = result.delivered()
 
 

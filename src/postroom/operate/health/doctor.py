@@ -70,6 +70,26 @@ def diagnose_application() -> Iterator[Finding]:
     yield from _broker(current)
 
 
+def send_test_alert() -> Finding:
+    """Imports the application, sends a test alert and returns the receiver's answer. It does not use the broker.
+    Raises PostroomError if the settings cannot be read."""
+    from .alert_delivery import send  # Django's system checks do without these
+    from .alert_messages import AlertMessage
+
+    if (app := runtime.current().configuration.app()) is not None:
+        load_application(app)
+    current = settings()
+    if current.alerts is None:
+        remedy = "set it to the URL of a webhook or a mail server"
+        return Finding.problem("test alert", "it was not sent, because the setting alerts is missing", remedy)
+    receipt = send(current.alerts, AlertMessage([], {}, current.dashboard_url))
+    if receipt.accepted and not receipt.partial:
+        return Finding.ok("test alert", receipt.answer)
+    return Finding.problem(
+        "test alert", receipt.answer, f"check the setting alerts, from {current.sources['alerts']}"
+    )
+
+
 def _settings(current: Settings) -> Iterator[Finding]:
     for name in SETTINGS:
         if name == "live_url" and current.live_secret is None:
@@ -131,7 +151,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
             about, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
         )
     depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
-    what = "nothing waits" if age is None else f"{counted(depth)} waiting, the oldest for {age:,.0f} s"
+    what = "it is empty" if age is None else f"{counted(depth)} waiting, the oldest for {age:,.0f} s"
     severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
@@ -142,7 +162,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
     if severity is not Level.OK:
         late = f"{what}, although {counted(outbox.relays, 'relay')} run"
         return level(about, late, "usually the broker does not accept it: the relay's log says why")
-    return Finding.ok(about, f"{what}, {counted(outbox.relays, 'relay')}")
+    return Finding.ok(about, f"{what}; {counted(outbox.relays, 'relay')} running")
 
 
 def _left_behind(current: Settings) -> Iterator[Finding]:

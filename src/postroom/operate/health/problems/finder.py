@@ -20,6 +20,7 @@ from postroom.operate.health.listing import ListedQueue, QueueListing, list_queu
 from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue
 
 from . import failures, flows, queues, schedules
+from .alerts import undelivered_alerts
 from .letters import Letters
 from .past import Past
 from .surroundings import of_surroundings
@@ -55,6 +56,7 @@ class ProblemFinder:
         self._metrics = _Cached[None](age)
         self._without_queue = _Cached[dict[str, int]](age)
         self._surroundings = _Cached[list[Problem]](age)
+        self._alerts = _Cached[list[Problem]](age)
 
     def find(self, listed: QueueListing | None = None) -> list[Problem]:
         """Returns all problems, the worst first. A source that cannot be read is a problem too, so this raises no
@@ -77,6 +79,9 @@ class ProblemFinder:
         with _reading("surroundings", found):
             reports = [report for state in listed.queues for report in state.reports] if listed else []
             found += self._surroundings.get(lambda: of_surroundings(self._broker, reports))
+        if listed is not None:
+            with _reading("delivery of alerts", found):
+                found += self._alerts.get(lambda: undelivered_alerts(self._broker))
         if any(each.state is CheckState.NO_WRITES for each in found):
             found = [each for each in found if each.state not in WITHOUT_WRITES]
         return sorted(found, key=lambda each: (-SEVERITY.index(each.level), -each.count, each.key))
@@ -122,7 +127,7 @@ class ProblemFinder:
             is_set = settings().management
             why = ", which does not answer or lists no queue" if is_set else " (the setting management)"
             gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
-        return "; ".join(gaps)
+        return "; ".join([*gaps, *self._broker.unchecked_hazards()])
 
     def _complete(self, listed: QueueListing) -> dict[str, ListedQueue]:
         """Returns the states of the queues to check, by name: those with a worker, or all if the application has

@@ -1,0 +1,167 @@
+"""Delivers an alert to a webhook or a mail server, and decides whether it was accepted."""
+
+import base64
+import email.policy
+import json
+import re
+import ssl
+from contextlib import closing, suppress
+from email.message import EmailMessage
+from email.utils import formatdate, getaddresses, make_msgid, parseaddr
+from http.client import HTTPException
+from importlib.metadata import version
+from smtplib import SMTP, SMTP_SSL, SMTPDataError, SMTPRecipientsRefused, SMTPResponseException, SMTPSenderRefused
+from typing import Any, Final
+from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
+from urllib.request import HTTPErrorProcessor, Request, build_opener
+
+from msgspec import Struct
+
+from postroom.base.formatting import clipped
+from postroom.base.text.printable import safe
+
+from .alert_messages import AlertMessage
+
+TIMEOUT: Final = 10.0
+"""Seconds that the mail server or the webhook may take for each step."""
+MAX_RESPONSE_SIZE: Final = 4096
+MAX_ANSWER_LENGTH: Final = 300
+
+_DISCORD_PATH: Final = re.compile(r"(/api(?:/v\d+)?/webhooks/\d{17,20}/[\w-]{60,})(?:/slack)?/?")
+
+
+class Receipt(Struct):
+    """The result of sending an alert. ``answer`` describes the receiver's response, or why there was none. A
+    ``partial`` delivery is a mail that was accepted for only some of its recipients."""
+
+    accepted: bool
+    answer: str
+    partial: bool = False
+
+
+def send(url: str, message: AlertMessage) -> Receipt:
+    """Sends a mail, or calls the webhook with JSON. A failure is returned, not raised."""
+    parts = urlsplit(url)
+    is_webhook = parts.scheme in ("http", "https")
+    try:
+        receipt = _call_webhook(parts, message) if is_webhook else _send_mail(parts, message)
+    except SMTPRecipientsRefused as error:
+        receipt = Receipt(False, _describe_refused(error.recipients))
+    except SMTPResponseException as error:
+        receipt = Receipt(False, f"answered {_describe_reply(error.smtp_code, error.smtp_error)}")
+    except (OSError, HTTPException, ValueError) as error:
+        receipt = Receipt(False, f"could not be used: {error}")
+    # Error pages often quote the request's path, which is a webhook's secret.
+    secrets = re.findall(r"[^/&=]{6,}", f"{parts.path}/{parts.query}") if is_webhook else []
+    answer = receipt.answer
+    for secret in filter(None, [*secrets, parts.password]):
+        answer = answer.replace(secret, "***").replace(unquote(secret), "***")
+    answer = clipped(safe(" ".join(answer.split())), MAX_ANSWER_LENGTH)
+    receipt.answer = f"the {'webhook' if is_webhook else 'mail server'} {answer}"
+    return receipt
+
+
+def _call_webhook(parts: SplitResult, message: AlertMessage) -> Receipt:
+    login, _, host = parts.netloc.rpartition("@")
+    target = parts._replace(netloc=host)
+    if discord := _DISCORD_PATH.fullmatch(parts.path):
+        # Without wait, Discord reports success before it has stored the message.
+        target = target._replace(path=discord[1], query=urlencode(dict(parse_qsl(parts.query), wait="true")))
+    payload = message.json_for_discord() if discord else message.json()
+    # Cloudflare, which Discord uses, refuses urllib's own User-Agent.
+    headers = {"Content-Type": "application/json", "User-Agent": f"Postroom/{version('postroom')}"}
+    if login:
+        credentials = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}"
+        headers["Authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
+    request = Request(target.geturl(), json.dumps(payload).encode(), headers)  # noqa: S310 - it is HTTP
+    with build_opener(_AnyStatus).open(request, timeout=TIMEOUT) as response:
+        answer, body = f"answered {response.status} {response.reason}", ""
+        if 300 <= response.status < 400:
+            return Receipt(False, f"{answer}, a redirect, so its address is wrong or has changed")
+        with suppress(OSError, HTTPException):  # the status is enough
+            body = response.read(MAX_RESPONSE_SIZE).decode(errors="replace").strip()
+    # Slack's Web API reports errors with the status 200.
+    accepted = 200 <= response.status < 300 and not re.match(r'\{\s*"ok"\s*:\s*false', body)
+    return Receipt(accepted, f"{answer}: {body}" if body else answer)
+
+
+class _AnyStatus(HTTPErrorProcessor):
+    """Returns every response as it is. By default, urllib follows a redirect with a GET that lacks the alert."""
+
+    def http_response(self, request: Request, response: Any) -> Any:
+        return response
+
+    https_response = http_response
+
+
+def _send_mail(parts: SplitResult, message: AlertMessage) -> Receipt:
+    host, port = parts.hostname or "", parts.port or 0
+    verified = ssl.create_default_context()
+    with closing(
+        _TlsMailClient(host, port, timeout=TIMEOUT, context=verified)
+        if parts.scheme == "smtps"
+        else _MailClient(host, port, timeout=TIMEOUT)
+    ) as client:
+        client.ehlo()
+        if parts.scheme == "smtp" and client.has_extn("starttls"):
+            # A local mail server often has a certificate that nobody has signed. That matters only for a password.
+            client.starttls(context=verified if parts.username else None)
+        if parts.username:
+            client.login(unquote(parts.username), unquote(parts.password or ""))
+        recipients = parts.path[1:]
+        sender, fallback = _senders(parts)
+        try:
+            refused = client.send_message(_mail(message, sender, recipients))
+        except (SMTPSenderRefused, SMTPRecipientsRefused, SMTPDataError):
+            if fallback is None or client.sock is None:
+                raise
+            refused = client.send_message(_mail(message, fallback, recipients))
+        with suppress(OSError):  # the mail has been accepted
+            client.quit()
+    if refused:
+        return Receipt(True, _describe_refused(refused), partial=True)
+    return Receipt(True, f"answered {client.reply_to_data}")
+
+
+def _senders(parts: SplitResult) -> tuple[str, str | None]:
+    """Returns the sender, and another to try if the server refuses it. Most providers let an account send only as
+    itself, but some have logins that merely look like addresses."""
+    if named := dict(parse_qsl(parts.query.replace("+", "%2B"))).get("from"):
+        return named, None
+    login, (_, recipient) = unquote(parts.username or ""), getaddresses([parts.path[1:]])[0]
+    return (login, recipient) if "@" in login and login != recipient else (recipient, None)
+
+
+def _mail(message: AlertMessage, sender: str, recipients: str) -> EmailMessage:
+    mail = EmailMessage(email.policy.default.clone(cte_type="7bit"))
+    # The email package would decode an encoded word, which can contain a line break.
+    mail["Subject"] = message.subject().replace("=?", "= ?")
+    mail["To"], mail["From"], mail["Date"] = recipients, sender, formatdate()
+    domain = parseaddr(sender)[1].rpartition("@")[2]
+    mail["Message-ID"] = make_msgid(domain=domain.encode("idna").decode() or None)
+    mail.set_content(message.text())
+    return mail
+
+
+class _MailClient(SMTP):
+    """Keeps the server's reply to a mail, which usually has the id for finding it in the provider's log."""
+
+    reply_to_data = ""
+
+    def data(self, msg: Any) -> tuple[int, bytes]:
+        reply = super().data(msg)
+        self.reply_to_data = _describe_reply(*reply)
+        return reply
+
+
+class _TlsMailClient(SMTP_SSL, _MailClient):
+    """The same over implicit TLS."""
+
+
+def _describe_refused(recipients: dict[str, tuple[int, bytes]]) -> str:
+    refusals = (f"{address} ({_describe_reply(*reply)})" for address, reply in recipients.items())
+    return f"refused {', '.join(refusals)}"
+
+
+def _describe_reply(code: int, text: bytes | str) -> str:
+    return f"{code} {text if isinstance(text, str) else text.decode(errors='replace')}"

@@ -1,0 +1,34 @@
+"""Finds alerts that were not delivered, in the stream of the consumer that sends them."""
+
+import time
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
+from postroom.brokers.base import Broker
+from postroom.core.runtime.runtime import settings
+
+ALERTS_STREAM: Final = "alerts.stream"
+IN_USE: Final = 300.0
+"""Seconds for which a record shows that consumers send alerts, to a process that lacks the setting."""
+
+
+class _Record(Struct):
+    """The part of ``alerts.Record`` that is needed here."""
+
+    at: float
+    delivery_error: str = ""
+
+
+def undelivered_alerts(broker: Broker) -> list[Problem]:
+    """Returns a problem if the latest alert was not delivered. Raises BrokerError."""
+    is_configured = settings().alerts is not None
+    if not is_configured and not broker.polls_cheaply:
+        return []
+    record = broker.newest(ALERTS_STREAM).decode(_Record)
+    if record is None or not record.delivery_error or not (is_configured or time.time() - record.at < IN_USE):
+        return []
+    what = f"the latest alert was not delivered: {record.delivery_error}"
+    return [Problem(Level.CRITICAL, CheckState.UNDELIVERED_ALERT, "alerts", what, "postroom doctor --test-alert")]
