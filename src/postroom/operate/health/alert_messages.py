@@ -96,6 +96,7 @@ class AlertMessage(Struct):
             "level": problem.level.name.lower(),
             "reason": alert.reason.value,
             "error": safe(problem.error),
+            "common": {name: safe(value) for name, value in problem.common},
             "count": problem.count,
             "next": safe(problem.remedy),
             "url": self._url(problem.path),
