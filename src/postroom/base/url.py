@@ -8,9 +8,6 @@ from msgspec import Struct
 
 from postroom.errors import SettingsError, did_you_mean
 
-ALL_INTERFACES: Final = "*"
-"""The host with which a server listens on every address, both IPv4 and IPv6."""
-
 _KEYWORD: Final = (
     r"(?i)(?:pass(?:word|wd|phrase)?|pwd|secret|token|api_?key|_key)(?:\s*=|%3D|[\"']\s*:|:\s)"
     r"|--pass(?:word)?\s"

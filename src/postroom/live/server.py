@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from postroom.base.system.background_tasks import BackgroundTasks
-from postroom.base.url import ALL_INTERFACES
+from postroom.base.system.endpoint import ALL_INTERFACES
 from postroom.extend import Broker
 
 from . import from_browsers, heartbeat

@@ -140,10 +140,12 @@ def test_the_doctor_tells_that_it_answers(node: RabbitNode, broker: Broker, tmp_
     assert f"ok       management: {node.management_url} answers, and lists" in told
 
 
-def test_a_wrong_path_is_a_problem(node: RabbitNode, tmp_path: Path) -> None:
-    told = command(node, tmp_path, "doctor", management=f"{node.management_url}/api").stdout
-    assert "problem  management: " in told
-    assert "answers 404" in told
+def test_a_404_is_not_an_empty_list(node: RabbitNode) -> None:
+    elsewhere = connect(f"{node.url.rpartition('/')[0]}/missing", None, node.management_url)
+    (finding,) = [each for each in elsewhere.diagnose() if each.about == "management"]
+    elsewhere.close()
+    assert finding.level == "problem"
+    assert "answers 404" in finding.what
 
 
 @pytest.mark.parametrize("url", ["mq1:15672", "amqp://mq1", "http://", "http://mq1:port", "http://mq1/?x=1"])

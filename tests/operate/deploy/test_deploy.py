@@ -131,7 +131,7 @@ def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project
     """PostgreSQL's client looks for certificates in the home, and Celery's tasks have no grace period by default."""
     units, programs = (local.ok("deploy", output, "--user", "shopper") for output in ("systemd", "supervisor"))
     assert set(re.findall(r"ProtectHome=(.*)", units)) == {"read-only"}
-    assert 'environment=HOME="/home/shopper"' in programs
+    assert 'HOME="/home/shopper"' in programs
     assert (units + programs).count(" --grace=8 ") == (units + programs).count(" process_queue ")
 
 

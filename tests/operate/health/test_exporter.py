@@ -74,8 +74,9 @@ def test_counters_begin_at_zero(broker, monkeypatch):
     runtime.current().extensions.install(extension := CeleryExtension(app))
     extension.declare("celery.exports")
     named = {"reports": {"yesterday": Outcomes(buried=1)}}
-    record = MetricsRecord("host", 1, time.time() - 86400, {"reports": Counts(buried=1)}, named)
+    record = MetricsRecord("host", 1, time.time() // 86400 * 86400 - 0.001, {"reports": Counts(buried=1)}, named)
     broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, PATIENCE)
+    broker.publish(METRICS, [Message(new_id(), b"null", {}, time.time())], 0, PATIENCE)
     with closing(MetricsReader(broker)) as history:
         assert history.wait(PATIENCE)
         text = prometheus_text(broker, history, ProblemFinder(broker))

@@ -4,8 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from postroom.base.url import ALL_INTERFACES
 from postroom.errors import SettingsError
+
+ALL_INTERFACES: Final = "*"
+"""The host with which a server listens on every address, both IPv4 and IPv6."""
 
 REQUEST_TIMEOUT: Final = 5.0  # for a request to arrive, and for its answer to leave
 MAX_REQUEST_BYTES: Final = 4096

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from postroom.base.url import ALL_INTERFACES
+from postroom.base.system.endpoint import ALL_INTERFACES
 from postroom.core.queues import registry
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 from postroom.core.runtime.runtime import broker, settings

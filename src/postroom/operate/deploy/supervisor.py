@@ -16,7 +16,7 @@ def text(plan: Plan) -> str:
         **{f"{plan.name}-queue@{queue}": plan.consumer(f"--queue={queue}") for queue in plan.dedicated},
     }
     # supervisord passes on its own HOME. PostgreSQL's client cannot use TLS if it may not read that folder.
-    variables = {"HOME": _home(plan.user), **plan.environment}
+    variables = {**plan.environment, "HOME": _home(plan.user)}
     environment = ",".join(f'{name}="{value}"' for name, value in variables.items())
     printed = f"""\
 ; Postroom's workers, printed by `postroom deploy supervisor`. A new queue needs a restart.

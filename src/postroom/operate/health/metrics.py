@@ -313,8 +313,8 @@ class _Numbers:
             of_day = self.days.at(published)[queue]  # not `record.at`, so that nothing is added to a day that is over
             if today:  # of yesterday only the names are needed
                 of_day.add(counts)
-                for name, outcomes in record.named.get(queue, {}).items():
-                    outcomes_of(self.named.at(published)[queue], name).add_outcomes(outcomes)
+            for name, outcomes in record.named.get(queue, {}).items():
+                outcomes_of(self.named.at(published)[queue], name).add_outcomes(outcomes)
 
     def _add_backlog(self, record: MetricsRecord) -> None:
         """Adds a measurement. All consumers count the same ready events, but each its own prefetched ones."""
