@@ -1,4 +1,6 @@
-"""Runs a small shop, and renews the manual's picture of the dashboard: ``python -m benchmarks.screenshots``."""
+"""Runs a small shop, and renews the manual's picture of the dashboard: ``python -m benchmarks.screenshots``.
+
+The picture uses the fonts Inter and JetBrains Mono if they are installed."""
 
 import argparse
 import re
@@ -44,7 +46,7 @@ def main() -> None:
         page = browser.new_page(viewport={"width": 1440, "height": 1100}, device_scale_factor=1.5)
         page.goto(re.findall(r"http\S+token=\S+", here.log())[0])
         time.sleep(5)  # the dashboard reads the metrics in the background
-        page.goto(f"http://127.0.0.1:{port}/")
+        page.goto(f"http://127.0.0.1:{port}/?period=15min")
         page.screenshot(path=ROOT / "docs/images/dashboard.png")
         if args.all:
             _save_all(page, f"http://127.0.0.1:{port}/", args.all)

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, Final
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.states import EventState
 from postroom.operate.health import is_retry
 
@@ -31,4 +32,8 @@ def state_of(hit: "SearchHit") -> str:
             return "retrying"
         if hit.timer_of or h.is_continuation(hit.headers):
             return "sleeping"
+    if hit.detail == "consumed" and hit.ending:
+        return word(hit.ending)
+    if hit.detail == "consumed" and hit.step and not hit.queue.endswith(STEPS_SUFFIX):
+        return "suspended"  # the flow has only begun to sleep or wait
     return word(hit.detail or hit.state)

@@ -99,6 +99,8 @@ class SearchHit(Struct):
     """Whether a delayed event has failed or was postponed. Otherwise it was published with a delay."""
     step: str = ""
     """The step of a flow in which the event has failed, or at which its attempt has ended."""
+    ending: str = ""
+    """How its flow has ended, if it has in this attempt."""
 
     @property
     def label(self) -> str:
@@ -533,7 +535,7 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
         attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error
     )
     hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
-    hit.step = attempt.step
+    hit.step, hit.ending = attempt.step, attempt.ending
     hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
     return hit
 
