@@ -43,7 +43,7 @@ def main() -> None:
         here.start(*command, "dashboard", "--listen", str(port), "--app", APP)
         assert until(lambda: "token=" in here.log(), PATIENCE), here.log()[-4000:]
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium-headless-shell"))
-        page = browser.new_page(viewport={"width": 1440, "height": 1100}, device_scale_factor=1.5)
+        page = browser.new_page(viewport={"width": 1560, "height": 1200}, device_scale_factor=1.5)
         page.goto(re.findall(r"http\S+token=\S+", here.log())[0])
         time.sleep(5)  # the dashboard reads the metrics in the background
         page.goto(f"http://127.0.0.1:{port}/?period=15min")

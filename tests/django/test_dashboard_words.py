@@ -10,6 +10,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.operate.events import ATTEMPT_OUTCOMES
@@ -33,7 +34,7 @@ def pages(stage):
     attempts = [RecordedAttempt("plain", f"past-{n}", now, 1, each) for n, each in enumerate(ATTEMPT_OUTCOMES)]
     attempts.append(RecordedAttempt("shop", "order-s", now, 1, "consumed", step="sleep"))
     attempts.append(RecordedAttempt("shop", "order-c", now, 1, "consumed", ending="cancelled"))
-    store.append(store.pack(attempts), [])
+    store.append(store.pack(attempts), [GapRow("consumer", now, now, "pending", "plain")])
     dashboard, opener = Dashboard(stage, *APP), urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
     opener.open(dashboard.way_in, timeout=PATIENCE).close()
     texts, addresses, kinds = {}, ["/", "/search/", "/search/?state=finished"], set()
