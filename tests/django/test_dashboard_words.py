@@ -20,7 +20,8 @@ from tests.cli.test_dashboard import APP, Dashboard, stage
 __all__ = ["stage"]
 
 OLD_WORDS = r"(?i).{0,40}\b(?:in hand|consumed|finished|done|buried|bury|delayed|(?<!dead )letters)\b.{0,40}"
-NOT_OUR_WORDS = r'(?s)<(pre|code|textarea)\b.*?</\1>|<(a|span) class="payload".*?</\2>'
+NOT_OUR_WORDS = r'(?s)<(pre|code|textarea)\b.*?</\1>|<(a|span) class="payload".*?</\2>|the worker buried it'
+"""Payloads, tracebacks, commands, and the reason that is stored when a worker raises ``Bury``."""
 
 
 @pytest.fixture(scope="module")
@@ -69,5 +70,6 @@ def test_times_show_their_zone(pages):
     assert not [each for each in times if not each[9:].startswith(time.tzname)]
 
 
-def test_no_page_names_the_internal_queues_of_a_flow(pages):
-    assert not [address for address, text in pages.items() if re.search(r"shop\.(steps|signals)", text)]
+def test_only_the_page_of_a_flow_names_its_internal_queues(pages):
+    naming = [address for address, text in pages.items() if re.search(r"shop\.(steps|signals)", text)]
+    assert not [address for address in naming if not address.startswith("/queue/shop")]

@@ -68,6 +68,8 @@ def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
         row["step"], row["error"] = each.step, error_text(raised(each.error, each.step), payloads)
         if payloads:
             row["traceback"] = safe_lines(each.traceback.rstrip())
-            row["log"] = safe_lines("\n".join(f"{moment(line.at)} {line.level} {line.text}" for line in each.log))
+            row["log"] = safe_lines(
+                "\n".join(f"{moment(line.at, zone=True)} {line.level} {line.text}" for line in each.log)
+            )
         rows.append(row)
     return rows

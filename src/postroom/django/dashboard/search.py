@@ -180,6 +180,8 @@ def _number(found: SearchResult, state: str) -> str:
     if state in DELAYS:  # the search counts them together, so only the listed ones can be told apart
         listed = [state_of(hit) for hit in found.hits if hit.state == "delayed"]
         number, more = listed.count(state), "delayed" in found.more or found.counts["delayed"] > len(listed)
+        if more and not number:
+            return "?"
     elif state:
         number, more = found.counts[state], state in found.more
     else:

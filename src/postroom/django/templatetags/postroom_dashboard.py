@@ -23,6 +23,13 @@ def call(its: Call) -> str:
 
 
 @register.filter
+def subject(name: str) -> str:
+    """Writes the subject of a problem. A flow's internal queue reads like ``orders (steps)``."""
+    flow = shown_queue(name)
+    return name if flow == name else f"{flow} ({name.rpartition('.')[2]})"
+
+
+@register.filter
 def moment(seconds: float | None) -> str:
     """Writes a Unix time as the server's local time, with its zone."""
     return formatting.moment(seconds, zone=True)

@@ -51,7 +51,7 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
         if self.done is not None:
             said.append(f"{self.done:,} ended" if self.items is None else f"{self.done:,} of {self.items:,}")
         if self.until is not None and self.state == "begun":
-            said.append(f"until {moment(self.until)}")
+            said.append(f"until {moment(self.until, zone=True)}")
         if self.error or self.failed or self.state == "failed":
             failed = f"{self.failed:,} failed" if self.failed else "failed"
             said.append(f"{failed}: {first_line(self.error)}" if self.error else failed)

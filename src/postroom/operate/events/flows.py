@@ -218,10 +218,10 @@ def summarize_flow(flow: Flow) -> str:
 def what(flow: Flow) -> str:
     """Describes what the flow waits for, how far it is, or why it is dead."""
     if flow.notification:
-        deadline = "" if flow.until is None else f", until {moment(flow.until)}"
+        deadline = "" if flow.until is None else f", until {moment(flow.until, zone=True)}"
         return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}"
     if flow.until is not None:
-        return f"until {moment(flow.until)}"
+        return f"until {moment(flow.until, zone=True)}"
     if flow.step:
         return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
     return FLOW_IS_RESUMING if flow.state in ("waiting", "sleeping") else first_line(flow.error)

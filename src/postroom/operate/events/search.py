@@ -433,7 +433,7 @@ class _Search:
             if len(page) < RECENT or len(found) > self._limit:
                 break
             if time.monotonic() > self._until:
-                self._cut(f"Attempts before {moment(page[-1].ended)} were not searched.", "finished")
+                self._cut(f"Attempts before {moment(page[-1].ended, zone=True)} were not searched.", "finished")
                 self.result.cursor = before
                 break
         return found
@@ -549,9 +549,11 @@ def history_gaps(broker: Broker, queues: list[str] | None, since: float | None) 
         if gap.kind == "pending":
             sentences.append("What has ended in the last few seconds may not be recorded yet.")
         else:
-            when = f"between {moment(gap.since)} and" if gap.since > 0 and gap.kind != "before" else "before"
+            when = (
+                f"between {moment(gap.since, zone=True)} and" if gap.since > 0 and gap.kind != "before" else "before"
+            )
             where = f" in {_listed(sorted(gap.queues))}" if gap.queues else ""
-            sentences.append(f"What ended{where} {when} {moment(gap.until)} is not known: {gap.reason}.")
+            sentences.append(f"What ended{where} {when} {moment(gap.until, zone=True)} is not known: {gap.reason}.")
     if len(gaps) > MAX_GAPS + 1:
         sentences.append(f"The history has {counted(len(gaps) - MAX_GAPS - 1, 'more gap')}.")
     return list(dict.fromkeys(sentences))
