@@ -13,7 +13,6 @@ register = template.Library()
 register.filter("count", formatting.count)
 register.filter("span", formatting.span)
 register.filter("word", word)
-register.filter("shown_queue", shown_queue)
 
 
 @register.filter
