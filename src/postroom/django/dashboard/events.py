@@ -19,7 +19,7 @@ from .calls import call_of
 from .words import state_of
 
 PREVIEW_LENGTH: Final = 300
-"""Characters of a payload in a list."""
+"""Characters of an error or of searched fields in a list."""
 MAX_PAYLOAD_LENGTH: Final = 20_000
 """Characters of a payload."""
 
@@ -48,13 +48,6 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
             row["call"] = structs.replace(row["call"], arguments=clipped(safe(f"{fields}, …"), PREVIEW_LENGTH))
         row["traceback"] = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
     return row
-
-
-def preview(body: bytes) -> str:
-    """Returns the beginning of a payload, in one line."""
-    is_short = len(body) <= 4 * PREVIEW_LENGTH
-    text = payload(body, indent=0) if is_short else safe(body[: 4 * PREVIEW_LENGTH].decode(errors="replace"))
-    return clipped(text, PREVIEW_LENGTH)
 
 
 def error_text(error: str, payloads: bool) -> str:

@@ -35,8 +35,9 @@ from postroom.operate.events import (
     summarize_flow,
 )
 
+from .calls import Call, call_of
 from .chart import short_span
-from .events import preview, whole_payload
+from .events import whole_payload
 from .page import answer, may_see_payloads, page, record, shown
 from .watch import watch
 
@@ -87,13 +88,15 @@ def _flows_of(request: HttpRequest, queues: list[str]) -> dict[str, Any]:
     ] or UNFINISHED_FLOW_STATES
     having = {queue: states for queue, its in counts.items() if (states := [each for each in wanted if each in its])}
     most = max(MAX_FLOWS // max(len(having), 1), 5)
-    rows: list[tuple[Flow, str, str]] = []
+    rows: list[tuple[Flow, str, Call]] = []
     for queue in sorted(having, key=lambda queue: ("dead" not in having[queue], queue))[:MAX_QUEUES]:
         payloads = may_see_payloads(request.user, queue)
         events = flow_start_events(broker, queue, most, having[queue]) if payloads else {}
         for each in flows_by_state(broker, queue, most, having[queue]):
             flow, event = _permitted(FlowDetails(each, [], None), payloads).flow, events.get(each.id)
-            rows.append((flow, summarize_flow(flow), preview(event.body) if event else ""))
+            rows.append(
+                (flow, summarize_flow(flow), call_of(flow.queue, "", event.body if event else None, payloads))
+            )
     rows.sort(key=lambda row: (UNFINISHED_FLOW_STATES.index(row[0].state), row[0].since or 0.0))
     totals = {state: sum(its.get(state, 0) for its in counts.values()) for state in UNFINISHED_FLOW_STATES}
     return {

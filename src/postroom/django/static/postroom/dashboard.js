@@ -63,8 +63,8 @@ function showSelection(event) {
   all.checked = selected.length === boxes.length;
   all.indeterminate = selected.length > 0 && !all.checked;
   for (const link of results.querySelectorAll("[data-for-all]")) link.hidden = selected.length > 0;
-  for (const button of results.querySelectorAll("[data-action]")) {
-    const number = selected.filter((box) => box.dataset.actions.includes(button.dataset.action)).length;
+  for (const button of results.querySelectorAll("[data-verb]")) {
+    const number = selected.filter((box) => box.dataset.actions.includes(button.dataset.verb)).length;
     button.hidden = !number;
     button.querySelector("span").textContent = number;
   }
