@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from .backlog import Minute
-from .failures import MIN_EVENTS, OFTEN, FailureReport, together
+from .failures import MIN_EVENTS, MIN_FAILURES, OFTEN, EndedFlows, FailureReport, together
 
 MOST: Final = 0.7
 """The share of the failures from which they count as having something in common."""
@@ -30,6 +30,20 @@ def in_common(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> di
         places["release"] = _new_release(reports, minutes)
     found = {"name": dominant(recent.names), "step": dominant(recent.steps), **places}
     return {kind: value for kind, value in found.items() if value}
+
+
+def failing_step(records: Sequence[EndedFlows]) -> tuple[str, int, int] | None:
+    """Returns a step that has failed in most of the latest flows, with the number of these and of all, or None.
+    ``records`` begin with the oldest."""
+    ended, failed = 0, Counter[str]()
+    for record in reversed(records):
+        ended += record.count
+        failed.update(record.failed_in)
+        if ended >= MIN_FAILURES:
+            return next(
+                ((step, count, ended) for step, count in failed.most_common(1) if count >= MOST * ended), None
+            )
+    return None
 
 
 def dominant(counts: Mapping[str, int]) -> str:

@@ -74,6 +74,13 @@ class Expiries(Struct, frozen=True):
     quiet: float
 
 
+class EndedFlows(Struct, omit_defaults=True):
+    """The ``count`` of flows that have returned. ``failed_in`` counts those with a failed step, by step."""
+
+    count: int = 0
+    failed_in: dict[str, int] = {}
+
+
 class Origin(Struct, frozen=True):
     """Identifies a consumer. ``started`` is a Unix time, because a restarted container keeps its host and pid."""
 

@@ -49,6 +49,7 @@ class StepReport(Struct, array_like=True):
     caught: list[StepFailure] = []
     ending: str = ""
     timeline: tuple[RecordedStep, ...] = ()
+    failed_steps: list[str] = []  # those of the timeline, except large parallel steps of which most items succeeded
 
 
 def base_name(checkpoint: str) -> str:

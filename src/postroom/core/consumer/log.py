@@ -84,7 +84,8 @@ class Log:
     def steps(self, event: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
         """Takes the report of an attempt whose outcome is logged next. Each caught failure is logged, counted and
         recorded as a failed attempt. If the event ``is_done``, the last of them stands for its outcome."""
-        self.metrics.counts[event.queue].flows_ended += report.ending == "done"
+        if report.ending == "done":
+            self.metrics.flow_ended(event.queue, report.failed_steps)
         for failure in report.caught:
             is_outcome = is_done and failure is report.caught[-1]
             self._annotate(event, structs.replace(report if is_outcome else StepReport(), step=failure.step))

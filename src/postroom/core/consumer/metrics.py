@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.base.policy.failures import Failures, to_store
+from postroom.base.policy.failures import MAX_ERRORS, EndedFlows, Failures, to_store
 from postroom.base.policy.report import WorkerReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
@@ -55,6 +55,7 @@ class Metrics:
         self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
         self.failures: dict[str, Failures] = {}  # of the queues with attempts since the last record
         self._timings: defaultdict[str, Timings] = defaultdict(Timings)
+        self._flows: dict[str, EndedFlows] = {}
         self.release = ""
         self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
         self.unrecorded = False  # the history is turned off
@@ -91,6 +92,15 @@ class Metrics:
             named = outcomes_of(self._named[event.queue], name)
             setattr(named, outcome, getattr(named, outcome) + 1)
 
+    def flow_ended(self, queue: str, failed_steps: Sequence[str]) -> None:
+        """Counts a flow that has returned, and the steps whose failure it has caught."""
+        self.counts[queue].flows_ended += 1
+        flows = self._flows.setdefault(queue, EndedFlows())
+        flows.count += 1
+        for step in failed_steps:
+            if step in flows.failed_in or len(flows.failed_in) < MAX_ERRORS:
+                flows.failed_in[step] = flows.failed_in.get(step, 0) + 1
+
     def take_counts(
         self, backlog: dict[str, Backlog] | None = None, now: float | None = None
     ) -> MetricsRecord | None:
@@ -103,13 +113,15 @@ class Metrics:
         self.minute = int(now // 60)
         taken = self.counts, dict(self._named)
         self.counts, self._named = defaultdict(Counts), defaultdict(dict)
-        failures = {
-            queue: to_store(its.report(time.monotonic(), self.release)) for queue, its in self.failures.items()
-        }
+        as_of = time.monotonic() - (time.time() - now)  # readers count the ages in a report from the record's time
+        failures = {queue: to_store(its.report(as_of, self.release)) for queue, its in self.failures.items()}
         self.failures = {}
+        flows, self._flows = self._flows, {}
         timings, self._timings = self._timings, defaultdict(Timings)
         at = now - APPEND_INTERVAL  # within the past interval
-        return MetricsRecord(socket.gethostname(), os.getpid(), at, *taken, self.release, failures, timings, backlog)
+        return MetricsRecord(
+            socket.gethostname(), os.getpid(), at, *taken, self.release, failures, timings, backlog, flows
+        )
 
 
 class MetricsWriter:

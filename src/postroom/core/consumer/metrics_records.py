@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.policy.failures import FailureReport
+from postroom.base.policy.failures import EndedFlows, FailureReport
 
 METRICS: Final = "metrics.stream"
 
@@ -109,3 +109,4 @@ class MetricsRecord(Struct, omit_defaults=True):
     failures: dict[str, FailureReport] = {}  # by queue, so that its problems outlive the consumer
     timings: dict[str, Timings] = {}
     backlog: dict[str, Backlog] = {}
+    flows: dict[str, EndedFlows] = {}

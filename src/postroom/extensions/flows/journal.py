@@ -27,7 +27,7 @@ from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, hol
 from .record import BEGUN, NOTIFIED, Begun, Record, Stored, Suspension
 from .step_key import StepKey, reported_name, step_key_in
 from .store import FlowStore
-from .timeline import LoadedRows, final_timeline
+from .timeline import LoadedRows, final_timeline, notable_failures
 
 log = logging.getLogger("postroom")
 
@@ -235,6 +235,7 @@ class Journal:
             self.report.ending = stored.state.name.lower()
             rows = LoadedRows(chain(self.history.rows.values(), *self.history.notifications.values()))
             self.report.timeline = final_timeline(rows, self.id, self.record)
+            self.report.failed_steps = notable_failures(self.report.timeline)
         self._stored = stored
         return action
 

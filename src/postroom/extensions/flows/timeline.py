@@ -18,7 +18,7 @@ from postroom.extensions.results.states import StepState
 from .failure import Failure
 from .fingerprint import details_in, source_in
 from .record import NOTIFIED, Record, taken_in
-from .step_key import UNNAMED
+from .step_key import UNNAMED, reported_name
 from .store import PRECISION
 
 MAX_STEPS: Final = 500
@@ -67,6 +67,18 @@ class LoadedRows:
 def final_timeline(stored: Results | LoadedRows, flow: str, record: Record) -> tuple[RecordedStep, ...]:
     """Returns the timeline that the history keeps of a flow that ends. It has no results and no tracebacks."""
     return tuple(map(_final, timeline(stored, flow, record, is_dead=False)))
+
+
+def failed_steps(steps: Iterable[RecordedStep]) -> list[str]:
+    """Returns the distinct names of the steps that have failed. A wait that has timed out is no failure."""
+    rows = (row for step in steps for row in (base_name(step.name) == "all" and step.parts) or [step])
+    failed = (row for row in rows if row.state == "failed" and row.until is None)
+    return list(dict.fromkeys(reported_name(row.name, row.function) for row in failed))
+
+
+def notable_failures(steps: Iterable[RecordedStep]) -> list[str]:
+    """Returns the ``failed_steps`` without large parallel steps of which most items have succeeded."""
+    return failed_steps(step for step in steps if (step.items or 0) <= max(MAX_PARTS, 2 * step.failed))
 
 
 def _final(step: RecordedStep) -> RecordedStep:

@@ -13,14 +13,13 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
-from postroom.base.wire.steps import RecordedStep, base_name
+from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Found
 from postroom.core.history.store import store_of
 from postroom.errors import BrokerError
 from postroom.extensions.flows.record import Record, stored_in
-from postroom.extensions.flows.step_key import reported_name
-from postroom.extensions.flows.timeline import MAX_STEPS, timeline
+from postroom.extensions.flows.timeline import MAX_STEPS, failed_steps, timeline
 from postroom.extensions.results.results import Row, results_of
 
 from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, find_flow, what
@@ -113,9 +112,7 @@ class FlowDetails(Struct, frozen=True):
     @property
     def failed_steps(self) -> list[str]:
         """The distinct names of the steps that have failed. A wait that has timed out is no failure."""
-        rows = (row for step in self.steps for row in (base_name(step.name) == "all" and step.parts) or [step])
-        failed = (row for row in rows if row.state == "failed" and row.until is None)
-        return list(dict.fromkeys(reported_name(row.name, row.function) for row in failed))
+        return failed_steps(self.steps)
 
     @property
     def has_all_steps(self) -> bool:

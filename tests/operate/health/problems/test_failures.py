@@ -63,3 +63,14 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     assert what.endswith("which ended 20 s ago; 200 of the next 200 events are import_row")
     simulated.publish("plain", {})
     assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
+
+
+def test_a_step_that_every_flow_catches_is_a_problem_among_many_successes(simulated: SimulatedStage) -> None:
+    simulated.consumer("--all", app="tests.apps.refunds")
+    simulated.publish("orders", *[False] * 8)
+    time.sleep(80)
+    problem = problems(simulated, "orders")[CheckState.OFTEN_FAILING]
+    assert problem.what.startswith("the step book has failed in 8 of the last 8 flows")
+    simulated.publish("orders", *[True] * 4)
+    time.sleep(80)
+    assert not problems(simulated, "orders")

@@ -11,7 +11,7 @@ from msgspec import structs
 from postroom.base.formatting import counted, span
 from postroom.base.policy.backlog import Minute
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.culprits import dominant, in_common
+from postroom.base.policy.culprits import dominant, failing_step, in_common
 from postroom.base.policy.failures import (
     MANY,
     Failure,
@@ -24,6 +24,7 @@ from postroom.base.policy.failures import (
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.operate.health.check_texts import list_failures
 from postroom.operate.health.listing import ListedQueue
@@ -77,6 +78,22 @@ def failing_often(state: ListedQueue) -> Iterator[Problem]:
         command = list_failures(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
         problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
         yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
+
+
+def caught_steps(queue: str, past: Past, others: Sequence[Problem]) -> Iterator[Problem]:
+    """Yields a problem if most flows catch the failure of one step, unless ``others`` has their failures already.
+    The share of failed attempts misses that in a flow with many steps."""
+    found = failing_step(past.ended_flows(queue))
+    if found is None or any(
+        each.queue in (queue, queue + STEPS_SUFFIX) and each.state in OF_FAILURES for each in others
+    ):
+        return
+    step, failed, ended = found
+    what = f"the step {safe(step)} has failed in {failed:,} of the last {ended:,} flows, which have caught the error"
+    command = f"postroom search --queue {queue} --outcome failed"
+    yield Problem(
+        Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=failed, common=(("step", step),)
+    )
 
 
 def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:

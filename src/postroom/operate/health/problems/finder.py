@@ -111,6 +111,7 @@ class ProblemFinder:
                 found += queues.without_worker(state)
         self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
         found = [self._with_culprits(each, states.get(each.subject)) for each in found]
+        found += [each for queue in states for each in failures.caught_steps(queue, self._past, found)]
         return [*found, *queues.growing_memory(list(states.values()))]
 
     def not_checked(self, *, all_queues: bool = True) -> str:

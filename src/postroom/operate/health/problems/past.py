@@ -1,7 +1,7 @@
 """Reads what the consumers have recorded in the last hours, to which the present is compared."""
 
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.base.policy.backlog import Minute
 from postroom.base.policy.cut_offs import CutOff
-from postroom.base.policy.failures import FailureReport, Origin, last_success, remainder
+from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureReport, Origin, last_success, remainder
 from postroom.base.system.threads import on_new_loop
 from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
@@ -30,6 +30,7 @@ class _Record(Struct):
     release: str = ""
     cut_off: list[CutOff] = []
     failures: dict[str, FailureReport] = {}
+    flows: dict[str, EndedFlows] = {}
 
 
 class Past:
@@ -41,6 +42,9 @@ class Past:
         self._cut_offs: set[CutOff] = set()
         self._failures: defaultdict[str, dict[Origin, tuple[float, FailureReport]]] = defaultdict(dict)
         self._succeeded: defaultdict[str, float] = defaultdict(float)  # the Unix time of each queue's latest success
+        self._flows: defaultdict[str, deque[tuple[float, EndedFlows]]] = defaultdict(
+            lambda: deque(maxlen=MIN_FAILURES)
+        )
         self._offset: int | None = None  # of the latest entry that was read
 
     def minutes(self, queue: str) -> list[Minute]:
@@ -60,6 +64,10 @@ class Past:
                 reported = sum(each.recent.consumed for each in live if last_success([each]) < now - at)
                 found.append(remainder(stored, max(0.0, now - at), succeeded, max(recorded, reported)))
         return [each for each in found if not each.is_clean]
+
+    def ended_flows(self, queue: str) -> list[EndedFlows]:
+        """Returns the latest records of the queue's flows, oldest first."""
+        return [flows for at, flows in self._flows.get(queue, ()) if at > time.time() - PERIOD]
 
     def recorded_until(self, queue: str) -> float:
         """Returns the Unix time of the latest that is known about the queue's successes and failures, or 0."""
@@ -98,6 +106,8 @@ class Past:
             self._succeeded[queue] = max(self._succeeded[queue], at - last_success([report]))
             if not report.is_clean:
                 self._failures[queue][report.origin] = at, report
+        for queue, flows in record.flows.items():
+            self._flows[queue].append((at, flows))
         began = record.at // 60 * 60
         for queue, outcomes in record.queues.items():
             if outcomes.consumed:
