@@ -12,7 +12,7 @@ from random import Random
 
 from benchmarks.scene import until
 from postroom import queue_json_publish
-from postroom.base.policy.checks import Bounds
+from postroom.base.policy.checks import Bounds, CheckState
 from postroom.operate.health.listing import list_queues_in_broker
 from postroom.operate.health.problems import ProblemFinder
 from testbed.simulation.kernel import Process
@@ -39,7 +39,8 @@ def _violations(chance: Random, repaired: Path, machine: Machine) -> Iterator[st
 
     def states() -> list[str]:
         listed = list_queues_in_broker(machine.broker, [queue], starting=[queue])
-        return [each.state.value for each in ProblemFinder(machine.broker, lambda _: BOUNDS).of_queues(listed)]
+        found = ProblemFinder(machine.broker, lambda _: BOUNDS).of_queues(listed)
+        return [each.state.value for each in found if each.state is not CheckState.CUT_OFF]  # the restarts cause that
 
     consumers = [start() for _ in range(chance.choice((1, 2)))]
     for _ in range(40):

@@ -211,3 +211,10 @@ def test_an_outbox_that_nobody_empties() -> None:
     assert not checks.unrelayed(61.0, 1)
     assert not checks.unrelayed(59.0, 0)
     assert not checks.unrelayed(None, 0)
+
+
+@pytest.mark.parametrize("consumers", [0, 1])
+def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
+    new = told(up=1.0, mean=None, quiet=None, emptied=None)
+    found = checks.waiting(Seen(40, consumers, 0, False, [new], oldest=600.0), Bounds())
+    assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)

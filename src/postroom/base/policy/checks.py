@@ -146,7 +146,8 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
     if events == 0 or _is_scaled_to_zero(seen, bounds):
         return _fine(seen, 0.0)
     if _deserted(seen):
-        return _unconsumed(seen)
+        found = _unconsumed(seen)
+        return _starting(seen, bounds, found.seconds or 0.0) if found.state is CheckState.STARTING else found
     if not seen.reports:
         return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
     still = motionless(seen.reports)
@@ -155,11 +156,7 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
     seconds = time_to_clear(seen.ready, seen.reports)
     silent = answering(seen) < seen.consumers
     if seconds is None:
-        if silent:
-            return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
-        # It is too early to call the queue stuck. But it may have been stuck before a restart, which proves nothing.
-        is_doubtful = still > UNPROVEN or (seen.oldest or 0.0) > bounds.stuck
-        return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, still)
+        return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER) if silent else _starting(seen, bounds, still)
     state, (warn, critical) = _bound(seen.reports, bounds)
     if seconds > critical:
         return Judgement(Level.CRITICAL, state, seconds)
@@ -282,6 +279,13 @@ def _fine(seen: Seen, seconds: float | None = None) -> Judgement:
     if needs_newer_code([report.failures for report in seen.reports]):
         return Judgement(Level.WARNING, CheckState.NEEDS_NEWER_CODE)
     return Judgement(Level.OK, CheckState.FINE, seconds)
+
+
+def _starting(seen: Seen, bounds: Bounds, seconds: float) -> Judgement:
+    """Judges a backlog whose consumers have finished nothing in their first ``seconds``. It is too early to call the
+    queue stuck, but it may have been before a restart, which does not show that it works."""
+    is_doubtful = seconds > UNPROVEN or (seen.oldest or 0.0) > bounds.stuck
+    return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, seconds)
 
 
 def _unconsumed(seen: Seen) -> Judgement:

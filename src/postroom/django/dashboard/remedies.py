@@ -10,7 +10,7 @@ from postroom.base.problem import BACKLOGS, Problem
 
 from .page import may_change
 
-_OF_RUNNING: Final = (CheckState.STUCK, CheckState.LONG_RUNNING, CheckState.SLOW)
+_OF_RUNNING: Final = (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING, CheckState.SLOW)
 _OF_CONSUMERS: Final = (
     CheckState.MEMORY_GROWS,
     CheckState.NO_ANSWER,

@@ -62,7 +62,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
                 f"postroom check worker {queue}",
             )
         case CheckState.STARTING if not seen.consumers:
-            return f"{waiting} waiting, and its executor is starting", ""
+            return f"{waiting} waiting, and its executor is starting", f"postroom queues {queue}"
         case CheckState.STARTING:
             return f"{waiting} waiting, and none has ended yet, after {seconds}{obstacle}", show_running
         case CheckState.STOPPING:

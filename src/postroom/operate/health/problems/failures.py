@@ -53,11 +53,11 @@ def with_stored_failures(state: ListedQueue, broker: Broker, past: Past) -> List
         return state
     if not (broker.shows_events and state.figures and state.figures.delayed):
         return state
-    unrecorded = sorted(_unrecorded(state, broker, past.recorded_until(state.queue)), key=lambda each: -each.seconds)
+    unrecorded = sorted(_unrecorded(state, broker, past.succeeded_at(state.queue)), key=lambda each: -each.seconds)
     return structs.replace(state, former=[*state.former, FailureReport(latest=unrecorded[-MANY:])])
 
 
-def _unrecorded(state: ListedQueue, broker: Broker, recorded_until: float) -> Iterator[Failure]:
+def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iterator[Failure]:
     """Yields the failures that only their waiting retries show, because the consumer was killed before it had stored
     them."""
     now, known = time.time(), {each.event for report in state.failures for each in report.latest}
@@ -65,7 +65,7 @@ def _unrecorded(state: ListedQueue, broker: Broker, recorded_until: float) -> It
     for _, event in broker.peek_delayed(state.queue, RETRY_SAMPLE):
         failed = h.moment(event.headers, h.FIRST_FAILED) or 0.0
         exception = re.match(r"(\w+\.)*[A-Z]\w*(?=: |$)", h.text(event.headers, h.LAST_ERROR))
-        if exception and recorded_until < failed < started and event.id not in known:
+        if exception and succeeded_at < failed < started and event.id not in known:
             yield Failure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception[0], "retried")
 
 

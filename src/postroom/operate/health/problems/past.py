@@ -69,9 +69,9 @@ class Past:
         """Returns the latest records of the queue's flows, oldest first."""
         return [flows for at, flows in self._flows.get(queue, ()) if at > time.time() - PERIOD]
 
-    def recorded_until(self, queue: str) -> float:
-        """Returns the Unix time of the latest that is known about the queue's successes and failures, or 0."""
-        return max([self._succeeded[queue], *(at for at, _ in self._failures[queue].values())])
+    def succeeded_at(self, queue: str) -> float:
+        """Returns the Unix time of the queue's latest recorded success, or 0."""
+        return self._succeeded[queue]
 
     def update(self) -> None:
         """Reads the new entries of the stream, and discards what is older than ``PERIOD``. Raises BrokerError."""
