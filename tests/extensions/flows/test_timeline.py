@@ -72,7 +72,7 @@ def test_caught_failures_are_failures(run):
     with closing(MetricsReader(broker())) as metrics:
         assert metrics.wait(PATIENCE)
         flows, items = metrics.today()["orders"], metrics.today()["orders.steps"]
-    assert (flows.failed, flows.flows_ended, flows.expired) == (3, 3, 1)
+    assert (flows.failed, flows.flows_ended, flows.dropped) == (3, 3, 1)
     assert (items.failed, items.consumed) == (1, 1)
 
 

@@ -149,7 +149,6 @@ class Log:
 
     def expired(self, event: Delivery, reason: str) -> None:
         """Records that the event expired before it started."""
-        self.metrics.counts[event.queue].expired += 1
         self._not_consumed(event, 0.0, "dropped", reason)
         self._write(logging.INFO, event, "is not started: %s", reason)
 

@@ -58,7 +58,6 @@ class Counts(Outcomes, array_like=True):
     waits: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
     started: int = 0
     died: int = 0
-    expired: int = 0  # these are also counted as dropped
     flows_ended: int = 0  # flows whose function has returned, however often they were resumed
 
     def add(self, other: "Counts") -> None:
@@ -68,7 +67,6 @@ class Counts(Outcomes, array_like=True):
         self.waits = list(map(add, self.waits, other.waits))
         self.started += other.started
         self.died += other.died
-        self.expired += other.expired
         self.flows_ended += other.flows_ended
 
 
