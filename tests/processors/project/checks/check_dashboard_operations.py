@@ -247,7 +247,7 @@ def test_the_flows_of_all_queues_are_listed_with_their_payloads(
     queue_json_publish("offers", "bob", event_id="offer-2")
     postroom.drain(timeouts=False)
     watch().forget("offers")
-    assert re.findall(r"&quot;(\w+)&quot;</a>", text(root, "/queues/flows/")) == ["ada", "bob"]
+    assert re.findall(r"&quot;(\w+)&quot;\)</a>", text(root, "/queues/flows/")) == ["ada", "bob"]
     assert "No flow is dead." in text(root, "/queues/flows/?state=dead")
     assert "offer-2" in text(staff, "/queues/flows/")
     for path in ("/queues/flows/", "/queues/queue/offers/flow/?id=offer-2"):
