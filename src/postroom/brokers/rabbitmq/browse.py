@@ -24,6 +24,10 @@ PAGE_SIZE: Final = 500  # events that are judged at once
 IDLE_TIMEOUT: Final = 1.0  # seconds without an event after which a reader asks whether there are more
 STALL_TIMEOUT: Final = 15.0  # seconds without an event, although there are more, after which a visit fails
 LOCK_RETRY_INTERVAL: Final = 0.2
+COPIES_AT_ONCE: Final = 10
+"""A channel with 32 pending commands for a quorum queue buffers further acknowledgements, and loses them when it is
+closed, which would leave both an event and its copy. The confirmation of each group of copies shows that the queue
+has the acknowledgements of the group before."""
 REQUEUE_TIMEOUT: Final = 2.0  # seconds to wait until RabbitMQ has requeued the events that were browsed
 REQUEUE_INTERVAL: Final = 0.005
 RESOURCE_LOCKED: Final = 405

@@ -13,7 +13,7 @@ from postroom.errors import BrokerError
 
 from . import dead_letters, due_times, topology
 from .amqp.connection import Connection
-from .browse import REQUEUE_TIMEOUT, Browser, Seen, confirmed, seen, until_requeued
+from .browse import COPIES_AT_ONCE, REQUEUE_TIMEOUT, Browser, Seen, confirmed, seen, until_requeued
 from .confirms import ConfirmChannel
 from .declaring import DeclarationConflict
 from .rotation import CarefulReader
@@ -21,10 +21,6 @@ from .rotation import CarefulReader
 DEAD_LETTER_DELAY: Final = 0.25
 """Seconds within which RabbitMQ normally dead-letters an event."""
 DEAD_LETTER_INTERVAL: Final = 0.02
-COPIES_AT_ONCE: Final = 10
-"""A channel with 32 pending commands for a quorum queue buffers further acknowledgements, and loses them when it is
-closed, which would leave both an event and its copy. The confirmation of each group of copies shows that the queue
-has the acknowledgements of the group before."""
 
 
 async def peek(connection: Connection, reader: CarefulReader, queue: str, limit: int) -> list[Message]:

@@ -18,7 +18,20 @@ from postroom.errors import BrokerError
 
 from . import messages, readers
 from .amqp.connection import Connection, NotPermitted
-from .browse import PAGE_SIZE, PREFETCH, Browser, Copy, Judge, Seen, confirmed, seen, settle, until_requeued, visit
+from .browse import (
+    COPIES_AT_ONCE,
+    PAGE_SIZE,
+    PREFETCH,
+    Browser,
+    Copy,
+    Judge,
+    Seen,
+    confirmed,
+    seen,
+    settle,
+    until_requeued,
+    visit,
+)
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import log
 
@@ -217,7 +230,8 @@ class _Rotation:
         leaves the queue to a reader that has subscribed at the same moment."""
         await browser.stop()
         events = seen(await browser.page(timeout=0))
-        await self._settle(browser, events, [SweepAction.KEEP] * len(events))
+        for start in range(0, len(events), COPIES_AT_ONCE):
+            await self._keep([(browser, event) for event in events[start : start + COPIES_AT_ONCE]])
         self._refused.clear()  # they return: making room would take events that the other reader has not seen
         await browser.channel.close()
 
