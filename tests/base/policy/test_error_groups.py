@@ -36,6 +36,8 @@ def test_errors_with_other_codes_differ(error: str, one: object, other: object) 
         ("UniqueViolation: Key (name)=({}) already exists.", "ada", "bob"),
         ("ValidationError: “{}” is not a valid UUID.", "ada", "bob"),
         ("Missing: the orders {} are gone", [1], [3, 4, 5]),
+        ("Missing: the products {} are gone", ["tea"], ["milk", "rice"]),
+        ("Missing: the orders {} are gone", list(range(500)), list(range(10_000, 10_500))),
         ("OSError: cannot reach {}", "fe80::1", "2001:db8::ab:1"),
         ("Refused: charge {} failed", "ch_3Nx9", "ch_8Zq1k"),
         ("Refused: no mailbox {}", "ada@example.com", "bob@example.org"),
@@ -47,3 +49,9 @@ def test_errors_with_other_codes_differ(error: str, one: object, other: object) 
 )
 def test_errors_with_other_ids_are_the_same(error: str, one: object, other: object) -> None:
     assert signature(error.format(one, one)) == signature(error.format(other, other))
+
+
+@pytest.mark.parametrize("length", [300, 5000])
+@pytest.mark.parametrize("text", ["Ada is ill. ", "Ada's ill. ", b'{"note": "ill", "paid": false}'])
+def test_a_quoted_text_is_masked_although_its_end_is_cut_off(text: str | bytes, length: int) -> None:
+    assert signature(f"ValueError: can't parse {text * 100!r}"[:length]) == "ValueError: can't parse …"

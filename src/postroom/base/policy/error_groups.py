@@ -12,6 +12,9 @@ MAX_LENGTH: Final = 1000
 # The patterns are compiled at their first use, because every process imports this module.
 _BURIAL: Final = r"it failed: |all \d+ attempts failed, the last with "
 _STEP_FAILED: Final = r"^StepFailed: step \S+ failed: "
+# Errors are truncated at several lengths, so a quoted text or a list may lack its end.
+_OPEN_QUOTE: Final = r"""(?<![^\s(\[{=])b?(?:'[^']*|"[^"]*|[“„«][^”“»]*)$"""
+_LIST: Final = r"(?<=[\[{])…(?:, ?…)*(?:(?=[\]}])|[, …]*$)"
 _CLASS: Final = r"""(?ix)
     # An exception's class, perhaps with the status that a client for HTTP, SMTP or a database puts first.
       [\w.]*(?:http|status|response|api|smtp)\w*:\ \(?\d{3}\b
@@ -27,7 +30,8 @@ def signature(error: str, step: str = "") -> str:
     signature belong to one group. It begins with the ``step`` of a flow that has failed, if there is one."""
     error = raised(error, step)[:MAX_LENGTH]
     end = found.end() if (found := re.match(_CLASS, error)) else 0
-    return in_step(step, error[:end] + without_identifiers(error[end:], "…"))
+    message = re.sub(_OPEN_QUOTE, "…", without_identifiers(error[end:], "…"))
+    return in_step(step, error[:end] + re.sub(_LIST, "…", message))
 
 
 def in_step(step: str, error: str) -> str:
