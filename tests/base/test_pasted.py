@@ -178,6 +178,8 @@ def test_urls_of_rabbitmq(given, same_as):
         ("outbox", URL, "write module:function"),
         ("dashboard_url", "https://app:secret@example.com/", "without a login"),
         ("alerts", "smtp://app:secret@mail/ops@example.com?ssl=true", "option 'ssl'.*smtps://"),
+        ("alerts", "https://example.com/hook?secret,smtp://app:secret@mail/ops@example.com", "several URLs"),
+        ("alerts", "smtp://mail/ops@example.com, https://example.com/secret", "several URLs"),
         ("alerts", "https://example.com/a secret", "must be a webhook"),
     ],
 )

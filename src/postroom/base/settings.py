@@ -140,6 +140,9 @@ def _origins(value: object, source: str) -> list[str]:
 
 
 def _alerts(value: object, source: str) -> str:
+    # A webhook's query may contain other URLs, but none of a mail server.
+    if re.search(r"://(?:[^?]*[,;\s]['\"]?https?|.*[,;\s]['\"]?smtps?)://", str(value)):
+        raise SettingsError(f"alerts from {source} has several URLs: give either one webhook or one mail server")
     url = with_escaped_login(bare_url(str(value)))
     found = re.fullmatch(r"(http|smtp)s?://(?:[^/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{0,5})?([/?#].*)?", url)
     kind, path = (found[1], found[2] or "") if found else ("", "")
