@@ -230,6 +230,7 @@ def test_the_live_server_runs_where_there_are_live_events(local: Project) -> Non
     passed_on(local, POSTROOM_LIVE_SECRET="very secret " * 4)
     refused = local.command("deploy", "supervisor")
     assert "live_secret comes from the environment" in refused.err
+    assert "unset POSTROOM_LIVE_SECRET" in refused.err
     assert "very secret" not in refused.out + refused.err
 
 

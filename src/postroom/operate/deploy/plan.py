@@ -188,7 +188,8 @@ def _refuse_secrets(current: Settings) -> None:
         if current.sources[name].startswith("environment"):
             raise SettingsError(
                 f"{name} comes from the environment, and must not be in the files for production: let the"
-                " application's settings read it from a file"
+                f" application's settings read it from a file, as in configure({name}=Path(…).read_text().strip()),"
+                f" and unset POSTROOM_{name.upper()}"
             )
     urls = {
         "broker": current.database or current.broker,
