@@ -37,7 +37,9 @@ MIN_LENGTH: Final = 3
 NEVER_ERASED: Final = (
     "Postroom cannot erase the value from logs, backups and disk space that the database has not reused yet, from "
     "binary or encoded payloads, from live events and the ids of finished events before they expire, from attempts "
-    "that a consumer could not write to the history yet, or from events that are published meanwhile."
+    "that a consumer could not write to the history yet, or from events that are published meanwhile. If an error "
+    "message has the value as an ordinary word, it may stay in the list of problems, and in the record of alerts "
+    "until 7 days after the problem is resolved."
 )
 AGAIN: Final = "run this command again"
 PAGE_SIZE: Final = 500
