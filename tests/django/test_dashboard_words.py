@@ -37,6 +37,7 @@ def pages(stage):
     attempts = [RecordedAttempt("plain", f"past-{n}", now, 1, each) for n, each in enumerate(ATTEMPT_OUTCOMES)]
     attempts.append(RecordedAttempt("shop", "order-s", now, 1, "consumed", step="sleep"))
     attempts.append(RecordedAttempt("shop", "order-c", now, 1, "consumed", ending="cancelled"))
+    attempts.append(RecordedAttempt("shop", "order-caught", now, 1, "failed", ending="done"))
     store.append(store.pack(attempts), [GapRow("consumer", now, now, "pending", "plain")])
     dashboard, opener = Dashboard(stage, *APP), urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
     opener.open(dashboard.way_in, timeout=PATIENCE).close()
@@ -64,6 +65,7 @@ def test_each_state_has_one_word(pages):
     for row in ("later scheduled", "again retrying", "past-0 succeeded", "order-s sleeping", "order-c cancelled"):
         assert row in pages["/search/"]
     assert "order-s, at sleep suspended" in pages["/search/?state=finished"]
+    assert "order-caught succeeded" in pages["/search/"]
 
 
 def test_times_show_their_zone(pages):

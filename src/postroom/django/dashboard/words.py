@@ -32,7 +32,7 @@ def state_of(hit: "SearchHit") -> str:
             return "retrying"
         if hit.timer_of or h.is_continuation(hit.headers):
             return "sleeping"
-    if hit.detail == "consumed" and hit.ending:
+    if hit.detail in ("consumed", "failed") and hit.ending:  # a flow may end by catching the failure of a step
         return word(hit.ending)
     if hit.detail == "consumed" and hit.step and not hit.queue.endswith(STEPS_SUFFIX):
         return "suspended"  # the flow has only begun to sleep or wait
