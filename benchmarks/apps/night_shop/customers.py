@@ -1,4 +1,4 @@
-"""A program that publishes about ten events a second, and a burst now and then."""
+"""A program that publishes about twenty events a second, and a burst now and then."""
 
 import itertools
 import logging
@@ -45,6 +45,7 @@ def main() -> None:
         if holds("bursts") and second % 45 == 0:
             queue = list(BURSTS)[second // 45 % len(BURSTS)]
             publish(queue, random.randint(BURSTS[queue] // 2, BURSTS[queue]))
+        _enqueue_jobs(second)
         if second % 30 == 0:
             publish("reports", 1)
         if second % 2 == 0:
@@ -64,6 +65,29 @@ def main() -> None:
             logging.getLogger(__name__).warning("a customer gets an error page: %s", error)
             close_old_connections()
         time.sleep(max(0.0, began + 1 - time.monotonic()))
+
+
+def _enqueue_jobs(second: int) -> None:
+    from . import jobs
+
+    calls: list[tuple[int, Callable[[int], object]]] = [  # with the seconds between two calls
+        (1, jobs.update_contact.enqueue),
+        (1, jobs.print_label.enqueue),
+        (1, jobs.quote_shipping.enqueue),
+        (1, jobs.send_login_code.with_options(expires=30).enqueue),
+        (2, jobs.notify_of_delivery.enqueue),
+        (2, jobs.send_receipt.enqueue),
+        (3, jobs.update_company.enqueue),
+        (3, jobs.rent.enqueue),
+        (5, jobs.take_back.enqueue),
+        (5, jobs.fetch_catalog.enqueue),
+        (10, jobs.notify_of_price.enqueue),
+    ]
+    if not holds("books are closed"):
+        calls.append((5, jobs.post_to_ledger.enqueue))
+    for interval, enqueue in calls:
+        if second % interval == 0:
+            enqueue(1000 + second)
 
 
 if __name__ == "__main__":

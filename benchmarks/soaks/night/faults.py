@@ -10,22 +10,27 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from benchmarks.apps.night_shop.world import BAD_RELEASE
 from benchmarks.scene import until
 from postroom.base.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
 
-from .shop import DISK_SIZE, Shop
+from .shop import DISK_SIZE, RELEASE, Shop
 
 
 class Expected(Struct, frozen=True):
     """What must be reported. ``subject`` and ``state`` begin those of the problem, and ``cause`` is a regular
-    expression for its description. If the description must not name something, ``wrong`` matches that."""
+    expression for its description. If the description must not name something, ``wrong`` matches that. ``common``
+    has regular expressions for the alert's fields of that name. The program ``restart`` is restarted after the alert,
+    and the problem must outlast that."""
 
     subject: str
     state: str
     cause: str
     wrong: str = "$^"
     worsens: bool = False  # another step follows
+    common: dict[str, str] = {}
+    restart: str | None = None
 
 
 class Unavailable(Exception):
@@ -171,6 +176,81 @@ def dead_letters(shop: Shop) -> Iterator[Expected]:
 
 
 @fault
+def failing_job(shop: Shop) -> Iterator[Expected]:
+    """The ledger's token is revoked, so each call of post_to_ledger fails. Then only its retries are left."""
+    with shop.condition("ledger's token is revoked"):
+        until(lambda: (shop.broker.figures("post_to_ledger").delayed or 0) >= 3, PATIENCE, 1)
+        with shop.condition("books are closed"):
+            yield Expected("post_to_ledger", "failing", "PermissionError", restart="jobs")
+
+
+@fault
+def failing_neighbour(shop: Shop) -> Iterator[Expected]:
+    """The CRM refuses each call of update_company, while the other job of its queue succeeds."""
+    with shop.condition("companies have a new field"):
+        common = {"name": "update_company"}
+        yield Expected("crm", "often-failing", "update_company", "update_contact", common=common, restart="jobs")
+
+
+@fault
+def caught_step(shop: Shop) -> Iterator[Expected]:
+    """The step book_courier fails in each rental. The flow catches that, and refunds the deposit."""
+    with shop.condition("courier refuses"):
+        common = {"step": "book_courier"}
+        yield Expected("rentals", "often-failing", "step book_courier", common=common, restart="jobs")
+
+
+@fault
+def dead_flows(shop: Shop) -> Iterator[Expected]:
+    """A template is missing, so each return becomes a dead letter in the step write_credit_note."""
+    with shop.condition("template is missing"):
+        cause, common = "write_credit_note.*FileNotFoundError", {"step": "write_credit_note"}
+        yield Expected("returns", "dead-letters", cause, common=common, restart="jobs")
+    shop.broker.purge_dead("returns")
+
+
+@fault
+def occupied_pool(shop: Shop) -> Iterator[Expected]:
+    """Calls of fetch_catalog hang in all threads of a pool, so that send_receipt cannot run."""
+    with shop.condition("supplier hangs"):
+        cause, common = "occupied by 2 events of fetch_catalog", {"occupied_by": "fetch_catalog"}
+        yield Expected("send_receipt", "", cause, common=common, restart="pool")
+
+
+@fault
+def flooding_job(shop: Shop) -> Iterator[Expected]:
+    """A price change enqueues 1,800 calls of notify_of_price, which delay the other job of their queue."""
+    shop.python(_PRICES)
+    common = {"name": "notify_of_price"}
+    yield Expected("notices", "backlog", "notify_of_price", "slower|fewer", common=common, restart="jobs")
+    shop.broker.purge("notices")
+
+
+@fault
+def expiring_events(shop: Shop) -> Iterator[Expected]:
+    """Text messages take two seconds, so half of the login codes expire before their turn."""
+    with shop.condition("text messages are slow"):
+        yield Expected("send_login_code", "dropped", "expired", restart="jobs")
+
+
+@fault
+def failing_consumer(shop: Shop) -> Iterator[Expected]:
+    """One of the two consumers of print_label cannot reach the printer."""
+    with shop.condition("spare cannot reach the printer"):
+        common = {"consumer": f".*:{shop.programs['spare'].pid}"}
+        yield Expected("print_label", "often-failing", "in the consumer", "release", common=common, restart="spare")
+
+
+@fault
+def failing_release(shop: Shop) -> Iterator[Expected]:
+    """One of the two consumers of quote_shipping gets a release in which that job fails."""
+    shop.deploy("canary", BAD_RELEASE)
+    common = {"release": BAD_RELEASE}
+    yield Expected("quote_shipping", "often-failing", f"release {BAD_RELEASE}", common=common, restart="canary")
+    shop.deploy("canary", RELEASE)
+
+
+@fault
 def refused_writes(shop: Shop) -> Iterator[Expected]:
     """Each INSERT into the broker's tables gets the error of a full disk, from a trigger."""
     shop.server.execute(_NO_ROOM, "shop")
@@ -178,6 +258,10 @@ def refused_writes(shop: Shop) -> Iterator[Expected]:
     shop.server.execute("DELETE FROM public.disk_is_full", "shop")
 
 
+_PRICES = """
+from benchmarks.apps.night_shop.jobs import notify_of_price
+notify_of_price.enqueue_many([(customer,) for customer in range(1800)])
+"""
 _EXPORTS = """
 from django.db import transaction
 from postroom import queue_json_publish

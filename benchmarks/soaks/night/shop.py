@@ -25,6 +25,17 @@ _UNSHARE = ("unshare", "--mount", *(() if os.geteuid() == 0 else ("--map-root-us
 _ON_OWN_DISK = (*_UNSHARE, "sh", "-c", f'mount -t tmpfs -o size={DISK_SIZE} tmpfs "$TMPDIR" && exec "$@"', "sh")
 """Runs a program with a small file system as its temporary folder. Only it sees the mount, which ends with it."""
 
+CONSUMERS = {
+    "workers": "payments thumbnails invoices exports newsletters search_index mails digests stock orders schedules",
+    "reports": "reports",
+    "jobs": "post_to_ledger crm notices send_login_code print_label quote_shipping rentals returns",
+    "pool": "fetch_catalog send_receipt",
+    "spare": "print_label",
+    "canary": "quote_shipping",
+}
+"""The queues of each consumer. ``archive_year`` is scaled to zero."""
+RELEASE = "v1.0"
+
 _DIGEST = """
 from postroom.django.schedules.models import Schedule
 Schedule.objects.create(name="Digest", queue="digests", payload=7, every="30s")
@@ -56,7 +67,7 @@ class Webhook(ThreadingHTTPServer):
 
 
 class Shop:
-    """Two consumers, a live server, the dashboard, and customers."""
+    """The consumers, a live server, the dashboard, and customers."""
 
     def __init__(self, here: Scene, database: dict[str, Any], webhook: Webhook) -> None:
         assert isinstance(here.server, Postgres)
@@ -77,6 +88,8 @@ class Shop:
             folder.mkdir()
         self.has_own_disk = self._can_mount()
         self.programs: dict[str, subprocess.Popen[bytes]] = {}
+        self._releases: dict[str, str] = {}
+        self._deploy_locks = {name: threading.Lock() for name in (*CONSUMERS, "live")}
         self._page = (0.0, "")
         self._page_lock = threading.Lock()
         self._start_lock = threading.Lock()
@@ -84,7 +97,7 @@ class Shop:
     def open(self) -> None:
         self.manage("migrate", "--run-syncdb")
         self.python(_DIGEST)
-        for name in ("live", "workers", "reports", "web", "customers"):
+        for name in ("live", *CONSUMERS, "web", "customers"):
             self.start(name)
         assert until(lambda: "payments" in self.first_page(), PATIENCE, 1), self.here.log()[-4000:]
         has_orders = partial(self.server.value, "SELECT count(*) > 0 FROM night_shop_order", "shop")
@@ -93,8 +106,7 @@ class Shop:
     def start(self, name: str, *command: str, **environment: str) -> None:
         """Starts one of the shop's programs, or ``python COMMAND`` under this name."""
         commands = {
-            "workers": ("-m", "django", "process_queue", "--shared"),
-            "reports": ("-m", "django", "process_queue", "--queue", "reports"),
+            **{each: _consumer_command(each) for each in CONSUMERS},
             "live": ("-m", "django", "postroom", "live"),
             "web": ("-m", "django", "runserver", "--noreload", "--insecure", f"127.0.0.1:{self._web_port}"),
             "customers": ("-m", "benchmarks.apps.night_shop.customers"),
@@ -102,6 +114,7 @@ class Shop:
         words = (sys.executable, *(command or commands[name]))
         if name == "workers" and self.has_own_disk:
             words, environment = (*_ON_OWN_DISK, *words), {"TMPDIR": str(self.disk)}
+        environment |= {"SHOP_PROGRAM": name, "POSTROOM_RELEASE": self._releases.get(name, RELEASE)}
         with self._start_lock:
             self.programs[name] = self.here.start_program(*words, log=name, **self.environment, **environment)
 
@@ -109,9 +122,13 @@ class Shop:
         self.programs[name].terminate()
         self.programs[name].wait(PATIENCE)
 
-    def deploy(self, name: str) -> None:
-        self.stop(name)
-        self.start(name)
+    def deploy(self, name: str, release: str | None = None) -> None:
+        """Restarts a program, with the same release unless another is given."""
+        with self._deploy_locks[name]:
+            self.stop(name)
+            if release is not None:
+                self._releases[name] = release
+            self.start(name)
 
     def manage(self, *words: str) -> None:
         """Runs a command of ``manage.py``."""
@@ -133,7 +150,7 @@ class Shop:
             file.unlink()
 
     def first_page(self) -> str:
-        """Returns the text of the dashboard's first page, which may be five seconds old."""
+        """Returns the text of the dashboard's first page, which may be five seconds old. Each problem is a line."""
         with self._page_lock:
             if time.monotonic() - self._page[0] > 5:
                 try:
@@ -141,7 +158,8 @@ class Shop:
                         page = answer.read().decode()
                 except OSError as error:
                     page = str(error)
-                self._page = time.monotonic(), " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
+                parts = (html.unescape(re.sub("<[^>]*>", " ", part)) for part in re.split("</li>|</tr>", page))
+                self._page = time.monotonic(), "\n".join(" ".join(part.split()) for part in parts)
             return self._page[1]
 
     def _can_mount(self) -> bool:
@@ -150,6 +168,11 @@ class Shop:
             return subprocess.run([*_ON_OWN_DISK, "true"], env=environment, capture_output=True).returncode == 0
         except OSError:
             return False
+
+
+def _consumer_command(name: str) -> tuple[str, ...]:
+    pool = ("--processes=1", "--threads=2") if name == "pool" else ()
+    return "-m", "django", "process_queue", *(f"--queue={queue}" for queue in CONSUMERS[name].split()), *pool
 
 
 @contextlib.contextmanager
