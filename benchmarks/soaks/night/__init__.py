@@ -136,7 +136,8 @@ def _is_on_first_page(its: Shop, expected: Expected) -> bool:
 def _names(alert: dict[str, Any], expected: Expected) -> bool:
     text = f"{alert['queue']}: {alert['what']}"
     is_about_it = alert["queue"].startswith(expected.subject) and alert["state"].startswith(expected.state)
-    has_fields = all(re.fullmatch(value, alert["common"].get(kind, "")) for kind, value in expected.common.items())
+    common = dict.fromkeys(("consumer", "host", "release"), "") | expected.common
+    has_fields = all(re.fullmatch(value, alert["common"].get(kind, "")) for kind, value in common.items())
     return is_about_it and bool(
         has_fields and alert["url"] and re.search(expected.cause, text) and not re.search(expected.wrong, text)
     )

@@ -21,8 +21,8 @@ from .shop import DISK_SIZE, RELEASE, Shop
 class Expected(Struct, frozen=True):
     """What must be reported. ``subject`` and ``state`` begin those of the problem, and ``cause`` is a regular
     expression for its description. If the description must not name something, ``wrong`` matches that. ``common``
-    has regular expressions for the alert's fields of that name. The program ``restart`` is restarted after the alert,
-    and the problem must outlast that."""
+    has regular expressions for the alert's fields of that name, and no other place may be blamed. The program
+    ``restart`` is restarted after the alert, and the problem must outlast that."""
 
     subject: str
     state: str
@@ -230,7 +230,7 @@ def flooding_job(shop: Shop) -> Iterator[Expected]:
 def expiring_events(shop: Shop) -> Iterator[Expected]:
     """Text messages take two seconds, so half of the login codes expire before their turn."""
     with shop.condition("text messages are slow"):
-        yield Expected("send_login_code", "dropped", "expired", restart="jobs")
+        yield Expected("send_login_code", "dropped", "expired.*slower", restart="jobs")
 
 
 @fault
@@ -238,7 +238,7 @@ def failing_consumer(shop: Shop) -> Iterator[Expected]:
     """One of the two consumers of print_label cannot reach the printer."""
     with shop.condition("spare cannot reach the printer"):
         common = {"consumer": f".*:{shop.programs['spare'].pid}"}
-        yield Expected("print_label", "often-failing", "in the consumer", "release", common=common, restart="spare")
+        yield Expected("print_label", "", "in the consumer", "release", common=common, restart="spare")
 
 
 @fault
@@ -246,7 +246,7 @@ def failing_release(shop: Shop) -> Iterator[Expected]:
     """One of the two consumers of quote_shipping gets a release in which that job fails."""
     shop.deploy("canary", BAD_RELEASE)
     common = {"release": BAD_RELEASE}
-    yield Expected("quote_shipping", "often-failing", f"release {BAD_RELEASE}", common=common, restart="canary")
+    yield Expected("quote_shipping", "", f"release {BAD_RELEASE}", common=common, restart="canary")
     shop.deploy("canary", RELEASE)
 
 

@@ -11,7 +11,7 @@ def report(
     failed: int, consumed: int, host: str = "a", pid: int = 1, release: str = "v1", step: str = ""
 ) -> FailureReport:
     failures = Failures(Origin(host, pid))
-    failures.consumed(0.0, consumed)
+    failures.consumed(1.0, consumed)
     for event in range(failed):
         failures.failed(1.0, str(event), "OSError", step=step)
     return failures.report(2.0, release)
@@ -41,3 +41,10 @@ def test_a_release_is_named_only_if_the_failures_began_with_it() -> None:
     assert in_common(failing, [healthy]) == {"release": "v1"}
     assert in_common(failing, [Minute(0, 50, release="v0", failed=50)]) == {}
     assert in_common(failing, [healthy, Minute(60, 50, release="v1"), Minute(120, 50, release="v1")]) == {}
+
+
+@pytest.mark.parametrize("host", ["a", "b"])
+def test_a_consumer_is_not_blamed_because_its_predecessor_succeeded(host: str) -> None:
+    predecessor = Failures(Origin(host, 2))
+    predecessor.consumed(0.0, 100)
+    assert in_common([report(20, 20), predecessor.report(60.0, "v1")], []) == {}

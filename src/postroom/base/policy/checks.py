@@ -90,7 +90,8 @@ class Bounds(Struct, frozen=True):
 class Seen(Struct, frozen=True):
     """The input of a check: the broker's counts for a queue, and its consumers' reports. Reports of consumers that
     are shutting down are in ``stopping``. ``delayed`` and ``oldest`` are None if the broker does not know them.
-    ``former`` has the stored failures of consumers that no longer answer."""
+    ``former`` has the stored failures of consumers that no longer answer, and ``backlog_age`` is the seconds for
+    which the stored metrics have shown ready events."""
 
     ready: int
     consumers: int
@@ -101,6 +102,7 @@ class Seen(Struct, frozen=True):
     delayed: int | None = None
     oldest: float | None = None
     former: Sequence[FailureReport] = ()
+    backlog_age: float = 0.0
 
     @property
     def failures(self) -> list[FailureReport]:
@@ -157,7 +159,7 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
     silent = answering(seen) < seen.consumers
     if seconds is None:
         return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER) if silent else _starting(seen, bounds, still)
-    state, (warn, critical) = _bound(seen.reports, bounds)
+    state, (warn, critical) = _bound(seen, bounds)
     if seconds > critical:
         return Judgement(Level.CRITICAL, state, seconds)
     if seconds > warn:
@@ -299,9 +301,9 @@ def _unconsumed(seen: Seen) -> Judgement:
     return Judgement(Level.CRITICAL, CheckState.NO_CONSUMERS)
 
 
-def _bound(reports: Sequence[WorkerReport], bounds: Bounds) -> tuple[CheckState, tuple[float, float]]:
-    emptied = [report.emptied for report in reports if report.emptied is not None]
-    since = min(emptied) if emptied else max(report.up for report in reports)
+def _bound(seen: Seen, bounds: Bounds) -> tuple[CheckState, tuple[float, float]]:
+    emptied = [report.emptied for report in seen.reports if report.emptied is not None]
+    since = min(emptied) if emptied else max(seen.backlog_age, *(report.up for report in seen.reports))
     if since > bounds.steady_after:
         return CheckState.BACKLOG_STEADY, bounds.steady
     return CheckState.BACKLOG_BURST, bounds.burst

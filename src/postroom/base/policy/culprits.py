@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from .backlog import Minute
-from .failures import MIN_EVENTS, MIN_FAILURES, OFTEN, EndedFlows, FailureReport, together
+from .failures import MIN_EVENTS, MIN_FAILURES, OFTEN, EndedFlows, FailureReport, last_success, together
 
 MOST: Final = 0.7
 """The share of the failures from which they count as having something in common."""
@@ -24,6 +24,9 @@ def in_common(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> di
     three are named only if attempts succeed elsewhere, or did under the previous release in ``minutes``."""
     recent = together(reports)
     places = {kind: _worst_place(reports, place_of) for kind, place_of in _PLACES.items()}
+    for kind in ("host", "consumer"):
+        if places[kind] and not _others_succeed_meanwhile(reports, _PLACES[kind], places[kind]):
+            places[kind] = ""
     if places["release"] or places["host"]:
         del places["consumer"]
     elif not places["consumer"]:
@@ -64,6 +67,16 @@ def _worst_place(reports: Sequence[FailureReport], place_of: Callable[[FailureRe
     expected_elsewhere = (attempts.total() - attempts[place]) * failed[place] / attempts[place]
     failed_elsewhere = sum(failed.values()) - failed[place]
     return place if expected_elsewhere >= max(MIN_EVENTS, CONTRAST * failed_elsewhere) else ""
+
+
+def _others_succeed_meanwhile(
+    reports: Sequence[FailureReport], place_of: Callable[[FailureReport], str], place: str
+) -> bool:
+    """Returns whether an attempt has succeeded elsewhere since the middle of this place's recent attempts. The
+    successes of a predecessor may only show that the fault had not begun."""
+    here = together([report for report in reports if place_of(report) == place])
+    elsewhere = [report for report in reports if place_of(report) != place]
+    return last_success(elsewhere) <= (here.seconds + here.quiet) / 2
 
 
 def _new_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> str:

@@ -139,6 +139,7 @@ def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: flo
     for problem in problems:
         if problem.alerts and problem.key not in result.incidents:
             incident = result.incidents[problem.key] = _seen(known.get(problem.key), problem, now)
+            incident.seen = max(incident.seen, _seen_as_outage(problem, known) + 1)
             if (alert := _alert(incident, problem)) and (incident.told or not _is_recovering(problem, known)):
                 result.alerts.append(alert)
                 incident.undelivered = "" if incident.told else problem.sentence()
@@ -170,6 +171,15 @@ def _seen(before: Incident | None, problem: Problem, now: float) -> Incident:
         else:
             incident.latest = before.latest  # the growth stays new until it has been reported
     return incident
+
+
+def _seen_as_outage(problem: Problem, known: Mapping[str, Incident]) -> int:
+    """Returns how many preceding checks have found an often failing queue as failing, without an alert. If nearly all
+    attempts fail, the two states alternate, and neither would be confirmed alone."""
+    if problem.state is not CheckState.OFTEN_FAILING or problem.quiet > STILL_FAILING:
+        return 0
+    outage = known.get(structs.replace(problem, state=CheckState.FAILING).key)
+    return 0 if outage is None or outage.told else outage.seen
 
 
 def _alert(incident: Incident, problem: Problem) -> Alert | None:
@@ -212,6 +222,8 @@ def _hides(problem: Problem, incident: Incident) -> bool:
         return problem.state is CheckState.NO_FIGURES
     if problem.state in (CheckState.FAILING, CheckState.SCHEDULE_BROKEN):
         return incident.state in (*_OF_ATTEMPTS, *BACKLOGS, CheckState.STUCK, CheckState.SLOW)
+    if problem.state is CheckState.OFTEN_FAILING:
+        return incident.state == CheckState.FAILING and problem.quiet <= STILL_FAILING
     if problem.state in BACKLOGS:
         return incident.state == CheckState.SLOW
     return problem.state in NOT_WORKING

@@ -38,6 +38,7 @@ class ListedQueue(Struct):
     asked: bool = False
     former: list[FailureReport] = []  # the stored failures of earlier consumers, which the list of problems adds
     sleeping_flows: int | None = 0  # what ``with_flows`` has found; None if the flows cannot be counted
+    backlog_age: float = 0.0  # by the stored metrics, which the list of problems adds
 
     @property
     def failures(self) -> list[FailureReport]:

@@ -156,6 +156,7 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
         figures.delayed,
         figures.oldest,
         state.former,
+        state.backlog_age,
     )
     first, *others = (judge(seen, bounds) for judge in judges)
     statuses = []

@@ -74,3 +74,23 @@ def test_a_step_that_every_flow_catches_is_a_problem_among_many_successes(simula
     simulated.publish("orders", *[True] * 4)
     time.sleep(80)
     assert not problems(simulated, "orders")
+
+
+def test_a_steady_backlog_does_not_become_a_burst_by_a_restart(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--queue", "plain")
+    simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 250)
+    time.sleep(400)
+    assert list(problems(simulated)) == [CheckState.BACKLOG_STEADY]
+    simulated.stop(consumer)
+    simulated.consumer("--queue", "plain")
+    time.sleep(20)
+    assert list(problems(simulated)) == [CheckState.BACKLOG_STEADY]
+
+
+def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "plain")
+    simulated.publish("plain", *[{"do": "wait", "seconds": 0.1}] * 12)
+    time.sleep(130)
+    simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 30, headers={h.DEADLINE: time.time() + 30})
+    time.sleep(40)
+    assert "it is slower than before" in problems(simulated)[CheckState.DROPPED].what

@@ -105,7 +105,10 @@ def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute
         return problem
     where = ", ".join(_PHRASES[kind].format(safe(value)) for kind, value in common.items())
     what = f"{problem.what}; the failures are concentrated {where}"
-    return structs.replace(problem, what=what, common=tuple(common.items()))
+    remedy = problem.remedy
+    if "step" in common:  # a flow's delayed events may only sleep, and a caught failure leaves no retry
+        remedy = list_failures(state.queue, state.figures_or_empty.dead, delayed=0)
+    return structs.replace(problem, what=what, remedy=remedy, common=tuple(common.items()))
 
 
 def expiring(state: ListedQueue) -> Iterator[Problem]:

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
+from msgspec import structs
+
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
@@ -96,7 +98,8 @@ class ProblemFinder:
         with _reading("metrics", found):
             self._metrics.get(self._past.update)
             for queue, state in states.items():
-                states[queue] = failures.with_stored_failures(state, self._broker, self._past)
+                aged = structs.replace(state, backlog_age=self._past.backlog_age(queue, time.time()))
+                states[queue] = failures.with_stored_failures(aged, self._broker, self._past)
         with _reading("schedules", found):
             found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
         with _reading("flows", found):
@@ -175,7 +178,8 @@ class ProblemFinder:
             found += failures.failing_often(state)
         if kinds.isdisjoint(BACKLOGS):
             found += queues.slow(state, minutes)
-        return [*found, *failures.expiring(state), *queues.cut_off(state, self._past.cut_offs(queue))]
+        found += [queues.with_slowdown(each, state, minutes) for each in failures.expiring(state)]
+        return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
 
 
 def _is_paused(state: ListedQueue) -> bool:

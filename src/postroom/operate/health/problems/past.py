@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.policy.backlog import Minute
+from postroom.base.policy.backlog import RECENT, Minute
 from postroom.base.policy.cut_offs import CutOff
 from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureReport, Origin, last_success, remainder
 from postroom.base.system.threads import on_new_loop
@@ -15,7 +15,7 @@ from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.stream_range import read_to
 from postroom.core.consumer.metrics import APPEND_INTERVAL
-from postroom.core.consumer.metrics_records import METRICS, Outcomes
+from postroom.core.consumer.metrics_records import METRICS, Backlog, Outcomes
 
 PERIOD: Final = 8 * 3600.0
 
@@ -31,6 +31,7 @@ class _Record(Struct):
     cut_off: list[CutOff] = []
     failures: dict[str, FailureReport] = {}
     flows: dict[str, EndedFlows] = {}
+    backlog: dict[str, Backlog] = {}
 
 
 class Past:
@@ -45,11 +46,17 @@ class Past:
         self._flows: defaultdict[str, deque[tuple[float, EndedFlows]]] = defaultdict(
             lambda: deque(maxlen=MIN_FAILURES)
         )
+        self._backlogs: dict[str, tuple[float, float]] = {}  # when each was first and last recorded
         self._offset: int | None = None  # of the latest entry that was read
 
     def minutes(self, queue: str) -> list[Minute]:
         """Returns the minutes in which the queue has consumed events, oldest first."""
         return [minute for _, minute in sorted(self._minutes.get(queue, {}).items())]
+
+    def backlog_age(self, queue: str, now: float) -> float:
+        """Returns the seconds for which all records of the queue have had ready events, or 0 if none is recent."""
+        first, last = self._backlogs.get(queue, (now, now))
+        return now - first if now - last <= RECENT else 0.0
 
     def cut_offs(self, queue: str) -> list[CutOff]:
         return [each for each in self._cut_offs if each.queue == queue]
@@ -108,6 +115,11 @@ class Past:
                 self._failures[queue][report.origin] = at, report
         for queue, flows in record.flows.items():
             self._flows[queue].append((at, flows))
+        for queue, backlog in record.backlog.items():
+            if backlog.ready:
+                self._backlogs[queue] = at - self.backlog_age(queue, at), at
+            else:
+                self._backlogs.pop(queue, None)
         began = record.at // 60 * 60
         for queue, outcomes in record.queues.items():
             if outcomes.consumed:

@@ -10,7 +10,17 @@ from msgspec import structs
 
 from postroom.base.formatting import clipped, counted, per_second, span, with_name
 from postroom.base.policy import checks, cut_offs
-from postroom.base.policy.backlog import FLOOD, MIN_FLOOD, Causes, Minute, Slowdown, causes, much_slower
+from postroom.base.policy.backlog import (
+    FLOOD,
+    MIN_FLOOD,
+    SLOW,
+    Causes,
+    Minute,
+    Slowdown,
+    causes,
+    much_slower,
+    slowdown,
+)
 from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
 from postroom.base.policy.delays import is_old_pause
 from postroom.base.policy.failures import together
@@ -199,6 +209,18 @@ def slow(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
             since=found.since,
             common=_release_of(found),
         )
+
+
+def with_slowdown(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
+    """Returns the problem of expired events with the queue's slowdown, if that may have made them wait."""
+    mean = pooled(state.reports)[0]
+    if mean is None or mean < SLOW:
+        return problem
+    found = slowdown(minutes, mean, min(state.reports, key=lambda each: each.up).release)
+    if found is None:
+        return problem
+    what = f"{problem.what}; {_slower(found)}"
+    return structs.replace(problem, what=what, common=problem.common + _release_of(found))
 
 
 def _slower(found: Slowdown) -> str:
