@@ -56,7 +56,7 @@ def quote_shipping(cart: int) -> None:
         raise KeyError("zone")
 
 
-@job(timeout=3600)
+@job
 def fetch_catalog(supplier: int) -> None:
     time.sleep(0.1)
     while holds("supplier hangs"):

@@ -15,6 +15,7 @@ from postroom.operate.health.alert_incidents import HOUR, Incident, compare
         ("failing", "no-answer", "all consumers", False),
         ("failing", "no-figures", "another", True),
         ("stuck", "starting", "q", False),
+        ("stuck", "long-running", "q", False),
         ("often-failing", "failing", "q", False),
         ("outbox-late", "no-database", "outbox of default", False),
     ],

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from .failures import MANY, Failure, FailureReport, always_failing, needs_newer_code
-from .report import Running, WorkerReport, backlog, pooled, stranger, time_to_clear
+from .report import Running, WorkerReport, backlog, main_occupant, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
 ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no worker is known
 SCALE_UP = 60.0  # seconds for which an event may wait for the first consumer of a queue that scales to zero
 UNPROVEN = 60.0  # seconds after which new consumers that have finished none of the waiting events cause a warning
+CROWDED_OUT = 60.0  # seconds without progress after which a pool that other queues occupy causes a warning
 UNRELAYED = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
 
 
@@ -166,6 +167,8 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
         return Judgement(Level.WARNING, state, seconds)
     if silent:
         return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER, seconds)
+    if still > CROWDED_OUT and main_occupant(seen.reports) and not any(report.limited for report in seen.reports):
+        return Judgement(Level.WARNING, CheckState.LONG_RUNNING, still)
     return _fine(seen, seconds)
 
 

@@ -28,6 +28,8 @@ MIN_EVENTS: Final = 5
 RECOVERED_AFTER: Final = 300.0
 RECOVERED_BY: Final = 50
 """The seconds with only successes, or the consecutive successes, after which a worker no longer fails often."""
+JUST_SUCCEEDED: Final = 10.0
+"""Seconds after a success in which a worker that fails often is not said to fail with every event."""
 MAX_ERRORS: Final = 20
 
 Fate = Literal["", "retried", "buried"]
@@ -281,6 +283,11 @@ def often_failing(recent: RecentAttempts) -> bool:
         return False
     is_high = recent.failed >= OFTEN * (recent.consumed + recent.failed)
     return is_high and recent.failed >= MIN_FAILURES and recent.events >= MIN_EVENTS
+
+
+def fails_intermittently(reports: Sequence[FailureReport]) -> bool:
+    """Returns whether a worker fails often but has just succeeded, so that a few failures in a row are no outage."""
+    return last_success(reports) < JUST_SUCCEEDED and often_failing(together(reports))
 
 
 def _is_over(quiet: float, succeeded: float) -> bool:

@@ -224,6 +224,8 @@ def _hides(problem: Problem, incident: Incident) -> bool:
         return incident.state in (*_OF_ATTEMPTS, *BACKLOGS, CheckState.STUCK, CheckState.SLOW)
     if problem.state is CheckState.OFTEN_FAILING:
         return incident.state == CheckState.FAILING and problem.quiet <= STILL_FAILING
+    if problem.state is CheckState.LONG_RUNNING:
+        return incident.state == CheckState.STUCK
     if problem.state in BACKLOGS:
         return incident.state == CheckState.SLOW
     return problem.state in NOT_WORKING

@@ -39,8 +39,6 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             when = "in a burst" if burst else f"not emptied for {bounds.steady_after:,.0f} s"
             more = f"postroom process_queue --queue {queue}"
             return f"{waiting} waiting need about {seconds} to clear, above {limit:,.0f} s ({when})", more
-        case CheckState.STUCK:
-            return f"{waiting} waiting, and no progress for {seconds}{obstacle}", show_running
         case CheckState.FAILING:
             failures = always_failing(seen.failures)
             attempts = sum(failure.attempts for failure in failures)
@@ -70,6 +68,8 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
         case CheckState.LONG_RUNNING if running is not None:
             where = next(each.consumer for each in reports if running in each.running)
             return f"{how_long(running)}, in {where}", f"postroom running {queue}"
+        case CheckState.STUCK | CheckState.LONG_RUNNING:
+            return f"{waiting} waiting, and no progress for {seconds}{obstacle}", show_running
     clear = f", clear in about {seconds}" if judgement.seconds else ""
     return f"{waiting} waiting{clear}, {counted(seen.consumers, 'consumer')}{at_work}", ""
 

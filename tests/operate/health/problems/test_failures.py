@@ -10,8 +10,8 @@ from postroom.operate.health.problems import ProblemFinder
 from tests.core.consumer.simulated import SimulatedStage
 
 
-def problems(stage: SimulatedStage, queue: str = "plain") -> dict[CheckState, Problem]:
-    finder = ProblemFinder(stage.broker, lambda _: Bounds(stuck=5.0, dead=1000))
+def problems(stage: SimulatedStage, queue: str = "plain", stuck: float = 5.0) -> dict[CheckState, Problem]:
+    finder = ProblemFinder(stage.broker, lambda _: Bounds(stuck=stuck, dead=1000))
     return {each.state: each for each in finder.of_queues(list_queues_in_broker(stage.broker, [queue]))}
 
 
@@ -94,3 +94,25 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 30, headers={h.DEADLINE: time.time() + 30})
     time.sleep(40)
     assert "it is slower than before" in problems(simulated)[CheckState.DROPPED].what
+
+
+def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "plain", "--queue", "threads", "--processes", "1", "--threads", "2")
+    simulated.publish("plain", {})
+    simulated.until(lambda: simulated.empty("plain"))
+    simulated.publish("threads", *[{"do": "wait", "seconds": 200}] * 2)
+    simulated.until(lambda: len(simulated.ns("begin")) == 3)
+    simulated.publish("plain", *[{}] * 600)
+    time.sleep(70)
+    (problem,) = problems(simulated, stuck=180.0).values()
+    assert (problem.state, problem.common) == (CheckState.LONG_RUNNING, (("occupied_by", "threads"),))
+    assert "its pool is occupied by 2 events of threads" in problem.what
+
+
+def test_a_few_failures_in_a_row_among_successes_are_no_outage(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "plain")
+    simulated.publish("plain", *[{"do": "bury"} if number % 4 else {} for number in range(16)])
+    simulated.until(lambda: len(simulated.dead("plain")) == 12)
+    assert list(problems(simulated)) == [CheckState.OFTEN_FAILING]
+    time.sleep(15)
+    assert list(problems(simulated)) == [CheckState.FAILING]

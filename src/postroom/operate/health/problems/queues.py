@@ -23,7 +23,7 @@ from postroom.base.policy.backlog import (
 )
 from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
 from postroom.base.policy.delays import is_old_pause
-from postroom.base.policy.failures import together
+from postroom.base.policy.failures import fails_intermittently, together
 from postroom.base.policy.report import (
     ExecutorReport,
     KeyShare,
@@ -63,6 +63,8 @@ def of_checks(state: ListedQueue, bounds: Bounds, silenced: bool) -> list[Proble
         for each in judged(state, (checks.working, checks.waiting, checks.letters), bounds)
         if each.level and not (silenced and each.state is CheckState.NO_ANSWER)
     ]
+    if fails_intermittently(state.failures):
+        found = [each for each in found if each.state is not CheckState.FAILING]
     letters = [each for each in found if each.state is CheckState.DEAD_LETTERS]
     others = [each for each in found if each not in letters]
     others.sort(key=lambda each: (-SEVERITY.index(each.level), not each.alerts))
