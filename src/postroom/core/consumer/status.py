@@ -78,7 +78,7 @@ class Status:
 
     async def _watch_queues(self) -> None:
         """Periodically records which queues are empty, and requests the stacks of long-running workers. A queue
-        counts as empty if its prefetch was at most half used at two checks in a row."""
+        counts as empty if its prefetch was at most half used, and not stalled, at two checks in a row."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
             now = time.monotonic()
@@ -122,7 +122,14 @@ class Status:
         wanted = queue.prefetch
         if wanted is None or self._in_hand(queue) > wanted // 2 or self._watchdog.waits(queue.name):
             return False
-        return queue.throttling is None or queue.throttling.put_off == 0
+        return not self._is_stalled(queue) if queue.throttling is None else queue.throttling.put_off == 0
+
+    def _is_stalled(self, queue: QueueState) -> bool:
+        """Returns whether prefetched events wait and none has ended since the last check, as in an occupied pool.
+        Events that may be waiting for their batch or their key do not count."""
+        if queue.is_batch or queue.order is not None or self._in_hand(queue) <= queue.slots:
+            return False
+        return time.monotonic() - (queue.tally.latest or queue.tally.began) > CHECK_INTERVAL
 
     def _report(
         self, queue: QueueState, now: float, by_queue: Mapping[str, list[Running]], processes: list[ExecutorReport]

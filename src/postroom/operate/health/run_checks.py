@@ -164,7 +164,8 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
         what, command = describe(state.queue, seen, each, bounds)
         if state.waiting_flows and each is first:
             what += f"; {counted(state.waiting_flows, 'waiting flow')}"
-        occupant = main_occupant(state.reports) if each.state in (CheckState.STUCK, CheckState.STARTING) else None
+        is_blocked = each.state in (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING)
+        occupant = main_occupant(state.reports) if is_blocked else None
         common = (("occupied_by", occupant.queue),) if occupant else ()
         statuses.append(
             Problem(each.level, each.state, state.queue, what, command if each.level else "", common=common)

@@ -98,11 +98,11 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
 
 def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: SimulatedStage) -> None:
     simulated.consumer("--queue", "plain", "--queue", "threads", "--processes", "1", "--threads", "2")
-    simulated.publish("plain", {})
+    simulated.publish("plain", *[{}] * 100)  # so that it prefetches many
     simulated.until(lambda: simulated.empty("plain"))
     simulated.publish("threads", *[{"do": "wait", "seconds": 200}] * 2)
-    simulated.until(lambda: len(simulated.ns("begin")) == 3)
-    simulated.publish("plain", *[{}] * 600)
+    simulated.until(lambda: len(simulated.ns("begin")) == 102)
+    simulated.publish("plain", *[{}] * 5)
     time.sleep(70)
     (problem,) = problems(simulated, stuck=180.0).values()
     assert (problem.state, problem.common) == (CheckState.LONG_RUNNING, (("occupied_by", "threads"),))
@@ -111,8 +111,8 @@ def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: Simulate
 
 def test_a_few_failures_in_a_row_among_successes_are_no_outage(simulated: SimulatedStage) -> None:
     simulated.consumer("--queue", "plain")
-    simulated.publish("plain", *[{"do": "bury"} if number % 4 else {} for number in range(16)])
-    simulated.until(lambda: len(simulated.dead("plain")) == 12)
+    simulated.publish("plain", *[{}, {"do": "fail"}] * 8)
+    simulated.until(lambda: len(simulated.dead("plain")) == 8)
     assert list(problems(simulated)) == [CheckState.OFTEN_FAILING]
     time.sleep(15)
     assert list(problems(simulated)) == [CheckState.FAILING]
