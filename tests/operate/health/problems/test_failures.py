@@ -92,8 +92,8 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
     simulated.publish("plain", *[{"do": "wait", "seconds": 0.1}] * 12)
     time.sleep(130)
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 30, headers={h.DEADLINE: time.time() + 30})
-    time.sleep(40)
-    assert "it is slower than before" in problems(simulated)[CheckState.DROPPED].what
+    time.sleep(80)
+    assert "slower than before: its events take 2.0 s each" in problems(simulated)[CheckState.DROPPED].what
 
 
 def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: SimulatedStage) -> None:

@@ -178,7 +178,7 @@ class ProblemFinder:
             found += failures.failing_often(state)
         if kinds.isdisjoint(BACKLOGS):
             found += queues.slow(state, minutes)
-        found += [queues.with_slowdown(each, state, minutes) for each in failures.expiring(state)]
+        found += [queues.with_slowdown(each, minutes) for each in failures.expiring(state)]
         return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
 
 

@@ -13,6 +13,7 @@ from postroom.base.policy import checks, cut_offs
 from postroom.base.policy.backlog import (
     FLOOD,
     MIN_FLOOD,
+    RECENT,
     SLOW,
     Causes,
     Minute,
@@ -213,12 +214,12 @@ def slow(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
         )
 
 
-def with_slowdown(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
-    """Returns the problem of expired events with the queue's slowdown, if that may have made them wait."""
-    mean = pooled(state.reports)[0]
-    if mean is None or mean < SLOW:
+def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
+    """Returns the problem of expired events with the queue's slowdown, if that may have made them wait. It does
+    not use the consumers' mean run time, which the expired events lower."""
+    if not minutes or time.time() - minutes[-1].began > RECENT or minutes[-1].mean < SLOW:
         return problem
-    found = slowdown(minutes, mean, min(state.reports, key=lambda each: each.up).release)
+    found = slowdown(minutes, minutes[-1].mean, minutes[-1].release)
     if found is None:
         return problem
     what = f"{problem.what}; {_slower(found)}"
