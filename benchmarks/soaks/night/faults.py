@@ -206,6 +206,7 @@ def dead_flows(shop: Shop) -> Iterator[Expected]:
     with shop.condition("template is missing"):
         cause, common = "write_credit_note.*FileNotFoundError", {"step": "write_credit_note"}
         yield Expected("returns", "dead-letters", cause, common=common, restart="jobs")
+    time.sleep(15)  # an attempt that has just failed may not be a dead letter yet
     shop.broker.purge_dead("returns")
 
 
