@@ -74,6 +74,9 @@ def test_caught_failures_are_failures(run):
         flows, items = metrics.today()["orders"], metrics.today()["orders.steps"]
     assert (flows.failed, flows.flows_ended, flows.dropped) == (3, 3, 1)
     assert (items.failed, items.consumed) == (1, 1)
+    succeeded = store_of(broker()).find(outcome="consumed")
+    assert [each.step for each in succeeded if each.queue == "orders.steps"] == ["label"]
+    assert sum(flows.waits) == 1  # the start of "parallel", but not its continuation
 
 
 def test_a_timeline_outlasts_its_flow_until_it_is_erased(run, capsys):
@@ -106,3 +109,23 @@ def test_a_dead_flow_names_its_step(run, capsys):
     assert main(["dead"]) == 0
     groups = [(line.split()[1], line.partition("step ")[2]) for line in capsys.readouterr().out.splitlines()[1:]]
     assert groups == [("2", f"insure: {ERROR}"), ("1", f"book: {ERROR}")]
+
+
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def test_an_async_flow_records_its_caught_step(kind, request, tmp_path, monkeypatch):
+    app = "tests.apps.rentals"
+    url = request.getfixturevalue("rabbit_vhost") if kind == "rabbitmq" else f"sqlite:///{tmp_path}/postroom.db"
+    monkeypatch.setenv("POSTROOM_BROKER", url)
+    monkeypatch.setenv("STAGE_FOLDER", str(tmp_path))
+    override(broker=url, app=app)
+    sys.modules.pop(app, None)
+    importlib.import_module(app)
+    stage = Stage(tmp_path, url)
+    request.addfinalizer(stage.end)
+    (event,) = stage.publish("rentals", 7)
+    stage.consumer("--all", app=app)
+    stage.until(lambda: store_of(broker()).find(id=event))
+    (attempt,) = store_of(broker()).find(id=event)
+    error = "ConnectionError" if kind == "rabbitmq" else "ConnectionError: no courier"  # a stream keeps no messages
+    assert (attempt.outcome, attempt.step, attempt.error) == ("failed", "book", error)
+    assert states(inspect_flow(broker(), "rentals", event).steps) == ["book failed", "refund done"]

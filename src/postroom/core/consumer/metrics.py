@@ -71,8 +71,11 @@ class Metrics:
             timings, bucket = self._timings[first.queue], bisect_left(FINE_BOUNDS, seconds)
             timings.durations[bucket] = timings.durations.get(bucket, 0) + number
             headers = first.message.headers
-            # Only a first start counts: if the event was rescheduled, then only by its queue's limits.
-            if not headers or h.number(headers, h.GENERATION) == h.number(headers, h.PUT_OFF):
+            # Only a first start counts: if the event was rescheduled, then only by its queue's limits. The
+            # wake-ups and timers of a flow are continuations, whose delay is no wait for a worker.
+            if not headers or (
+                h.number(headers, h.GENERATION) == h.number(headers, h.PUT_OFF) and not h.is_continuation(headers)
+            ):
                 waited = max(0.0, now - number * seconds - first.message.published)
                 counts.waited += number * waited
                 counts.waits[bisect_left(BOUNDS, waited)] += number

@@ -244,8 +244,9 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
 
 
 def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], "partial[Any]"]:
-    check_attempts(attempt.messages[0].headers, call.max_attempts or None)
     key = step_key_in(attempt.messages[0])
+    attempt.steps = StepReport(reported_name(key.step, call.function))
+    check_attempts(attempt.messages[0].headers, call.max_attempts or None)
     attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
     if call.timeout:
         attempt.restart_time_limit(call.timeout)
@@ -268,7 +269,6 @@ def _unique(event: Message, key: StepKey) -> str:
 def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseException) -> Finished | Failure:
     own, number = call.max_attempts or None, attempt.events[0].attempt
     key = step_key_in(attempt.messages[0])
-    attempt.steps = StepReport(reported_name(key.step, call.function))
     # A result that does not fit is final, because the step has had its effect.
     if not isinstance(error, WrongReply) and not is_last(
         error, definition.rules, number, definition.steps.max_attempts, own
