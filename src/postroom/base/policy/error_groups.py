@@ -11,7 +11,7 @@ MAX_LENGTH: Final = 1000
 
 # The patterns are compiled at their first use, because every process imports this module.
 _BURIAL: Final = r"it failed: |all \d+ attempts failed, the last with "
-_STEP_FAILED: Final = r"^StepFailed: step \S+ failed: "
+_STEP_FAILED: Final = r"^StepFailed: step (\S+) failed: "
 # Errors are truncated at several lengths, so a quoted text or a list may lack its end.
 _OPEN_QUOTE: Final = r"""(?<![^\s(\[{=])b?(?:'[^']*|"[^"]*|[“„«][^”“»]*)$"""
 _LIST: Final = r"(?<=[\[{])…(?:, ?…)*(?:(?=[\]}])|[, …]*$)"
@@ -37,6 +37,12 @@ def signature(error: str, step: str = "") -> str:
 def in_step(step: str, error: str) -> str:
     """Returns the name of a failed step followed by its own exception. Without a step, returns ``error``."""
     return ": ".join(filter(None, (f"step {step}", raised(error, step)))) if step else error
+
+
+def failed_step(reason: str) -> str:
+    """Returns the step whose StepFailed a reason quotes, or an empty string. A dead flow stores only its reason."""
+    found = re.match(_STEP_FAILED, raised(reason))
+    return found[1][1:-1] if found else ""
 
 
 def raised(reason: str, step: str = "") -> str:

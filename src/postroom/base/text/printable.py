@@ -40,7 +40,15 @@ def safe_coloured(line: str) -> str:
 
 def json_line(value: Any) -> str:
     """Returns a value as one line of JSON, with unprintable characters escaped."""
-    line = msgspec.json.encode(value).decode()
+    return _safe_json_line(msgspec.json.encode(value).decode())
+
+
+def safe_json(text: str) -> str:
+    """Escapes the unprintable characters of JSON that is indented with spaces, without changing its value."""
+    return "\n".join(map(_safe_json_line, text.split("\n")))
+
+
+def _safe_json_line(line: str) -> str:
     if line.isprintable():
         return line
     # Unprintable characters occur only in strings, where an escape means the same.

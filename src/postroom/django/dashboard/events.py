@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.base.formatting import clipped, first_line, payload
 from postroom.base.policy.error_groups import in_step, raised
-from postroom.base.text.printable import safe, safe_lines
+from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message
@@ -78,6 +78,6 @@ def whole_letter(message: Message, payloads: bool) -> dict[str, Any]:
 def _editable(body: bytes) -> str:
     """Returns the payload as it was published, indented if it is JSON. Empty if it is binary."""
     try:
-        return msgspec.json.format(body, indent=2).decode()
+        return safe_json(msgspec.json.format(body, indent=2).decode())
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return body.decode(errors="ignore") if body.isascii() else ""

@@ -8,6 +8,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from msgspec import structs
 
+from postroom.base.policy.error_groups import failed_step, in_step, raised
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
 from postroom.errors import BrokerError, PostroomError
@@ -37,7 +38,7 @@ from postroom.operate.events import (
 
 from .calls import Call, call_of
 from .chart import short_span
-from .events import whole_payload
+from .events import error_text, whole_payload
 from .page import answer, may_see_payloads, page, record, shown
 from .watch import watch
 
@@ -192,7 +193,9 @@ def _permitted(its: FlowDetails, payloads: bool) -> FlowDetails:
     event = its.event
     if event is not None:
         event = structs.replace(event, error=shown(event.error, False), traceback="", progress=None)
-    flow = structs.replace(its.flow, error=shown(its.flow.error, False))
+    reason, step = its.flow.error, failed_step(its.flow.error)
+    error = in_step(step, error_text(raised(reason, step), False)) if step else shown(reason, False)
+    flow = structs.replace(its.flow, error=error)
     return structs.replace(its, flow=flow, steps=steps, event=event)
 
 

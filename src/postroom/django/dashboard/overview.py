@@ -38,7 +38,7 @@ def overview(request: HttpRequest) -> HttpResponse:
     context = {
         "live": True,
         "verdict": verdict(snapshot),
-        **problem_list(snapshot.problems, request.user),
+        **problem_list(snapshot.problems, snapshot, request.user),
         "away": snapshot.away,
         "any": bool(states),
         "find": wanted,

@@ -56,7 +56,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "by_consumer": failures_by_consumer(history, group.queues),
         "paused": state.figures and state.figures.paused,
         "verdict": counted(len(problems), "problem") if problems else "No problems",
-        **problem_list(problems, request.user),
+        **problem_list(problems, snapshot, request.user),
         "charts": charts(history, queue, period, activity, _backlog(group, history, period)),
         "releases": release_rows(history, queue),
         "by_name": [{"name": name, **outcome_numbers(its)} for name, its in by_name.items()],

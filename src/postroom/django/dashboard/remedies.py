@@ -8,7 +8,9 @@ from msgspec import Struct
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import BACKLOGS, Problem
 
+from .calls import shown_queue
 from .page import may_change
+from .watch import Snapshot
 
 _OF_RUNNING: Final = (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING, CheckState.SLOW)
 _OF_CONSUMERS: Final = (
@@ -32,7 +34,7 @@ class Remedy(Struct, frozen=True):
     post: str = ""
 
 
-def remedies(problem: Problem, user: Any) -> list[Remedy]:
+def remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remedy]:
     """Returns what the dashboard offers this user for a problem. That is nothing if only the server can solve it."""
     state = problem.state
     if state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN):
@@ -41,7 +43,7 @@ def remedies(problem: Problem, user: Any) -> list[Remedy]:
         return [Remedy("Show what is running", reverse("postroom:consumers", fragment="running"))]
     if state in _OF_CONSUMERS:
         return [Remedy("Show consumers", reverse("postroom:consumers"))]
-    offered = _of_queue(state, problem.queue) if problem.queue else []
+    offered = _of_queue(state, problem.queue, snapshot) if problem.queue else []
     return offered if offered[1:] and may_change(user, problem.queue) else offered[:1]
 
 
@@ -50,7 +52,7 @@ def needs_command(problem: Problem, offered: list[Remedy]) -> bool:
     return not offered or problem.state in _OF_CONSUMERS
 
 
-def _of_queue(state: CheckState, queue: str) -> list[Remedy]:
+def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]:
     """Returns the link to the events that a queue's problem is about, followed by the remedies that change them."""
 
     def link(label: str, view: str, *arguments: str, **query: str) -> Remedy:
@@ -59,10 +61,8 @@ def _of_queue(state: CheckState, queue: str) -> list[Remedy]:
     if state is CheckState.DEAD_LETTERS:
         return [link("Show them", "dead"), link("Retry all …", "action", "retry", state="dead")]
     if state in (CheckState.FAILING, CheckState.OFTEN_FAILING):
-        return [
-            link("Show failures", "search", outcome="failed"),
-            link("Retry all …", "action", "retry"),
-        ]
+        retry = [] if _has_nothing_to_retry(queue, snapshot) else [link("Retry all …", "action", "retry")]
+        return [link("Show failures", "search", outcome="failed"), *retry]
     if state in (CheckState.PAUSED, CheckState.OLD_PAUSE):
         resume = Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume")
         return [link("Show who paused it", "audit"), resume]
@@ -75,3 +75,13 @@ def _of_queue(state: CheckState, queue: str) -> list[Remedy]:
     if state is CheckState.DROPPED:
         return [link("Show them", "search", outcome="dropped")]
     return []
+
+
+def _has_nothing_to_retry(queue: str, snapshot: Snapshot) -> bool:
+    """Returns whether a queue is known to have no retrying or dead events, as when a flow catches its failures."""
+    for state in snapshot.listing.queues:
+        if state.queue.startswith(queue) and queue in (state.queue, shown_queue(state.queue)):
+            delayed = snapshot.delayed.get(state.queue)
+            if delayed is None or delayed.retrying or delayed.unread or state.figures_or_empty.dead:
+                return False
+    return True

@@ -15,7 +15,7 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.extend import settings as current_settings
-from postroom.operate.health import MetricsReader
+from postroom.operate.health import ListedQueue, MetricsReader
 
 from .chart import sparkline
 from .groups import QueueGroup, activity_of
@@ -50,7 +50,7 @@ def verdict(snapshot: Snapshot) -> str:
     return counted(len(snapshot.problems), "problem")
 
 
-def problem_list(problems: Sequence[Problem], user: Any) -> dict[str, Any]:
+def problem_list(problems: Sequence[Problem], snapshot: Snapshot, user: Any) -> dict[str, Any]:
     """Returns the template context of a list of problems, as this user may see them. The first ``OF_A_KIND`` of each
     state are in ``problems``, and up to ``MAX_MORE`` others in ``more_problems``."""
     seen: Counter[CheckState] = Counter()
@@ -61,8 +61,8 @@ def problem_list(problems: Sequence[Problem], user: Any) -> dict[str, Any]:
         (first if seen[problem.state] <= OF_A_KIND else more).append(problem)
     return {
         "level": problems[0].level.name.lower() if problems else "ok",
-        "problems": [_problem_row(each, user) for each in first],
-        "more_problems": [_problem_row(each, user) for each in more[:MAX_MORE]],
+        "problems": [_problem_row(each, snapshot, user) for each in first],
+        "more_problems": [_problem_row(each, snapshot, user) for each in more[:MAX_MORE]],
         "more_count": len(more),
     }
 
@@ -88,7 +88,6 @@ def queue_row(
     activity = activity_of(group, history.last_hour)
     behind = [part for part in parts if part.figures_or_empty.ready or part.put_off]
     oldest = max(filter(None, (part.figures_or_empty.oldest for part in behind)), default=None)
-    clear = max(filter(None, (part.clear for part in behind)), default=None)
     consumers = None if main.error else main.figures_or_empty.consumers
     now = event_numbers(group, snapshot, links, sleeping)
     now.append(number("Consumers", count(consumers), links.to("consumers", queue=queue)))
@@ -106,11 +105,20 @@ def queue_row(
         "cells": format_html_join("", _CELL, map(structs.astuple, now + hour)),
         "chart": sparkline(activity),
         "slower": slower_since(history, queue),
-        "clear": span(clear) if clear and clear >= 1 else "",
+        "clear": _time_to_clear(behind),
+        "dropped": sum(each.dropped for each in activity.intervals),
         "prefetched": sum(report.prefetched for part in parts for report in part.reports),
         "postponed": counted(postponed, "postponed event") if postponed else "",
         "waiting_flows": counted(main.waiting_flows, "waiting flow") if main.waiting_flows else "",
     }
+
+
+def _time_to_clear(queues: Sequence[ListedQueue]) -> str:
+    """Returns the rounded estimate of when all these queues are empty. There is none while one is paused."""
+    seconds = max((each.clear or 0.0 for each in queues), default=0.0)
+    if seconds < 1 or any(each.figures_or_empty.paused for each in queues):
+        return ""
+    return span(seconds if seconds < 120 else round(seconds / 60, 0) * 60)
 
 
 def _status(group: QueueGroup) -> tuple[str, str]:
@@ -130,12 +138,12 @@ def _status(group: QueueGroup) -> tuple[str, str]:
     return ("running", "active") if is_busy or any(part.put_off for part in group.parts) else ("neutral", "idle")
 
 
-def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
+def _problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[str, Any]:
     """Returns a problem's row. Its private details and the messages of its errors need the permission to see
     payloads, because a message may quote a payload in words that are not masked."""
     errors = problem.errors or ([problem.error] if problem.error else [])
     payloads = bool(problem.private or errors) and may_see_payloads(user, problem.queue)
-    offered = remedies(problem, user)
+    offered = remedies(problem, snapshot, user)
     return {
         "problem": problem,
         "level": problem.level.name.lower(),

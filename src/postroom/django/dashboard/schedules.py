@@ -56,7 +56,7 @@ def _list(request: HttpRequest) -> HttpResponse:
         "find": wanted,
         "found": len(plans),
         "verdict": "Schedules that need attention",
-        **problem_list([each for each in snapshot.problems if each.state in states], request.user),
+        **problem_list([each for each in snapshot.problems if each.state in states], snapshot, request.user),
         "schedules": [_row(each, broker, each.queue in paused, request.user) for each in plans[:MAX_SCHEDULES]],
         "ran": request.GET.get("ran", ""),
         "ran_in": next((each.queue for each in plans if each.queue == request.GET.get("queue")), ""),

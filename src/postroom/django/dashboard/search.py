@@ -87,6 +87,8 @@ def anywhere(text: str) -> str:
 def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = False) -> HttpResponse:
     broker, query = watch().broker, _query(request, given, by_prefix)
     state = given["state"] if len(query.states) == 1 else ""
+    if not state:  # all states are listed for an unknown one, which the actions would refuse
+        given.pop("state", None)
     longer = "longer" in request.GET
     limit, seconds = MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT
     found = search_events(broker, query, limit, seconds, partial(_is_in, state) if state in DELAYS else None)
@@ -197,6 +199,8 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
     if name not in SEARCH_ACTIONS:
         raise Http404(f"there is no action {name!r}")
     given, broker = _parameters(request), watch().broker
+    if (state := given.get("state", "")) not in (*TABS, *SEARCH_STATES):
+        raise Http404(f"there is no state {state!r}")
     if request.method == "POST" and "selected" not in request.POST:
         return _apply(request, name, given)
     query = _query(request, given)
@@ -207,7 +211,7 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
 
     def only(hit: SearchHit) -> bool:
         is_picked = request.method != "POST" or hit.mark.hex() in picked
-        return is_picked and hit.queue in allowed and _is_in(given.get("state", ""), hit)
+        return is_picked and hit.queue in allowed and _is_in(state, hit)
 
     selection = select_events(broker, name, query, len(picked) or MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, only)
     by_queue = Counter(shown_queue(queue) for queue, marks in selection.marks.items() for _ in marks)

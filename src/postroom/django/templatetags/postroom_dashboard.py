@@ -6,11 +6,13 @@ from django import template
 from django.utils.html import format_html
 
 from postroom.base import formatting
+from postroom.base.text.printable import safe
 from postroom.django.dashboard.calls import Call, shown_queue
 from postroom.django.dashboard.words import word
 
 register = template.Library()
 register.filter("count", formatting.count)
+register.filter("printable", safe)
 register.filter("span", formatting.span)
 register.filter("word", word)
 

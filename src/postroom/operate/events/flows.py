@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.formatting import first_line, moment
+from postroom.base.policy.error_groups import failed_step, in_step, raised
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
@@ -224,4 +225,6 @@ def what(flow: Flow) -> str:
         return f"until {moment(flow.until, zone=True)}"
     if flow.step:
         return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
-    return FLOW_IS_RESUMING if flow.state in ("waiting", "sleeping") else first_line(flow.error)
+    if flow.state in ("waiting", "sleeping"):
+        return FLOW_IS_RESUMING
+    return first_line(in_step(failed_step(flow.error), raised(flow.error)))

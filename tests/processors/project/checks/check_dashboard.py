@@ -184,7 +184,7 @@ def test_a_letter_is_requeued_with_another_payload(root: Client, postroom: Any, 
     assert [message.body for message in broker().peek("orders", 9)] == [b'"known"']
     assert broker().figures("orders").dead == 1
     assert f"grace has requeued dead letter {letter} of orders with another payload" in caplog.text
-    assert "unknown 1\u00a0&quot;</textarea>" in text(root, error)
+    assert "unknown 1\\u00a0&quot;</textarea>" in text(root, error)
     assert "is gone" in root.post(error, {"edit": letter, "payload": '"known"'}, follow=True).content.decode()
 
 

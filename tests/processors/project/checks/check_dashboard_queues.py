@@ -6,13 +6,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from checks.check_dashboard import _site, staff, text
+from checks.check_dashboard import _site, root, staff, text
 from checks.check_dashboard_operations import found, measured
 from checks.check_flow_pages import offered
 from django.test import Client
 
 from postroom import Run, flow, queue_json_publish
 from postroom.base.formatting import UNKNOWN
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.interface.inspection import Figures
@@ -20,7 +22,7 @@ from postroom.core.consumer.metrics_records import METRICS, Backlog, Counts, Met
 from postroom.core.runtime.runtime import broker
 from testbed.waiting import PATIENCE, eventually
 
-__all__ = ["_site", "offered", "staff"]
+__all__ = ["_site", "offered", "root", "staff"]
 
 
 @flow("naps")
@@ -99,3 +101,24 @@ def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
     assert re.findall(r"(\d+) ready or prefetched</title>", page) == ["120", "0"]
     assert page.count("not known</title>") == 13
     assert page.index(">bad <") < page.index("(75.0 %)") < page.index(">good <")
+
+
+def test_a_paused_queue_has_no_time_to_clear(root: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    found(monkeypatch)
+    monkeypatch.setattr("postroom.operate.health.ListedQueue.clear", 667.0)
+    delay("orders", 1, 0, {})
+    assert "about 11 min to clear" in text(root, "/queues/")
+    root.post("/queues/queue/orders/", {"pause": ""})
+    assert "to clear" not in text(root, "/queues/")
+
+
+@pytest.mark.parametrize("attempts", [0, 1])
+def test_only_failed_events_are_offered_a_retry(root: Client, monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
+    found(monkeypatch, Problem(Level.WARNING, CheckState.OFTEN_FAILING, "orders", "half fail", queue="orders"))
+    delay("orders", 1, 600, {h.ATTEMPTS: attempts})
+    assert ("Retry all" in text(root, "/queues/")) == bool(attempts)
+
+
+def test_a_row_counts_its_dropped_events(staff: Client) -> None:
+    measured(90, "", orders=Counts(1, dropped=43))
+    eventually(lambda: 'outcome=dropped">43 dropped or expired' in text(staff, "/queues/"))

@@ -85,6 +85,7 @@ def test_a_flow_is_notified_and_run_on_from_its_failed_step(
     assert "in pack" in page
     assert "<strong>pack</strong>" in page
     assert "Dead: step pack: LookupError" in page
+    assert "dead</span> step pack: LookupError: no parcel" in text(root, "/queues/queue/parcels/flows/")
     failing.clear()
     assert "waits for a worker" in root.post(address, {"flow": parcel, "do": "requeue"}, follow=True).content.decode()
     assert "has requeued flow parcel/7&8 of parcels" in caplog.text
@@ -104,7 +105,7 @@ def test_who_may_not_change_or_see_payloads(staff: Client, root: Client, postroo
     postroom.drain(raises=False)
     assert sent[-1] is None
     for path in (address, "/queues/queue/parcels/flows/"):
-        assert "StepFailed" in text(staff, path)
+        assert "LookupError" in text(staff, path)
         assert "secret" not in text(staff, path)
 
 

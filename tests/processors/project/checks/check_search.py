@@ -176,3 +176,19 @@ def test_erasing_reaches_the_tables_of_the_processors(postroom: Any) -> None:
     assert erase_value(broker(), Value("ada@example.com"), delete=True).counts == expected
     assert not erase_value(broker(), Value("ada@example.com"), delete=False).counts
     assert [model.objects.count() for model in (SwitchedOff, Unsubscribed, StoredResult)] == [1, 1, 1]
+
+
+def test_an_action_refuses_an_unknown_state(postroom: Any) -> None:
+    root = client_of("grace", is_superuser=True)
+    bury(postroom, 503, 1)
+    address = re.findall(r'href="([^"]*)">Retry all', text(root, "/queues/"))[0]
+    assert root.get(address.replace("state=dead", "state=daed")).status_code == 404
+
+
+def test_a_dead_letter_cannot_reverse_the_text_of_its_page(postroom: Any) -> None:
+    root = client_of("grace", is_superuser=True)
+    queue_json_publish(payments, {"status": 503, "order": "a\u202eb"})
+    postroom.drain(raises=False)
+    page = text(root, re.findall(r'href="([^"?]*/dead/[^"?]+)"', text(root, "/queues/dead/"))[0])
+    assert "\u202e" not in page
+    assert '"a\\u202eb"' in page.partition("<textarea")[2].partition("</textarea>")[0]
