@@ -52,6 +52,10 @@ def test_slower_events(since_then: list[Any], release: str, blamed: str) -> None
     assert (found.slowdown.usual, found.slowdown.release) == (pytest.approx(0.1), blamed)
 
 
+def test_arrivals_are_not_blamed_when_hardly_any_event_finishes() -> None:
+    assert named(explained(2400, minutes((5, 1, 0.1, 1, "v1")), mean=300.0, rate=0.003)) == set()
+
+
 def test_fewer_consumers() -> None:
     found = explained(2400, minutes((3, 1800, 0.1, 4, "v1"), (2, 600, 0.1, 1, "v1")))
     assert (named(found), found.usual_consumers) == ({"usual_consumers"}, 4)

@@ -93,6 +93,7 @@ def causes(
         and len(before) > 1
         and rate is not None
         and arriving >= rate * MORE * (2 if slower or fewer else 1)
+        and bool(slower or fewer or finishing * SLOWER >= rate)  # arrivals cannot explain that fewer events finish
     )
     return Causes(now - lasted, arriving, finishing, flood, slower, fewer, rate if more else None)
 
