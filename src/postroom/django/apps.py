@@ -121,7 +121,7 @@ class PostroomConfig(AppConfig):
             current().registry.collect_errors()  # before the models, because they may import queues
 
     def ready(self) -> None:
-        """Registers the system checks and the database broker's signal receivers, applies the settings, and imports
+        """Registers the system checks and the signal receivers, applies the settings, and imports
         each app's queues. Raises SettingsError, and whatever a ``queues.py`` raises."""
         from . import checks  # noqa: F401 - registers the system checks
 
@@ -129,6 +129,10 @@ class PostroomConfig(AppConfig):
         database_broker.remember_names()
         connection_created.connect(database_broker.when_connected)
         post_migrate.connect(database_broker.make_tables, sender=self)
+        if apps.is_installed("django.contrib.auth"):
+            from .live_logins import connect_receivers
+
+            connect_receivers()
         current().extensions.install(Migrations())
         current().registry.find_workers_with(import_workers)
         _import("queues")

@@ -2,38 +2,34 @@
 
 The middleware takes the stream's position before a view reads the database. The tag puts it into the page, and asks
 the functions of the settings LIVE_AUDIENCES and LIVE_QUEUES what the user may receive and where the user may publish;
-the middleware then sets the cookie with the token."""
+the page gets a token of its own, and the middleware sets the cookies."""
 
-import logging
-import secrets
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
+from urllib.parse import urlencode
 
+import msgspec
 from asgiref.sync import sync_to_async
 from django.conf import settings as django_settings
-from django.contrib.auth.signals import user_logged_in, user_logged_out
-from django.db import DatabaseError, transaction
-from django.http import HttpRequest, HttpResponse
+from django.contrib.auth import SESSION_KEY
+from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import get_script_prefix
+from django.utils.cache import patch_cache_control
 from django.utils.deprecation import MiddlewareMixin
 from django.utils.module_loading import import_string
 
 from postroom.errors import PostroomError, SettingsError
 from postroom.extend import Queue, settings
-from postroom.live.page import position, queue_names, rights, token
-from postroom.live.send import revoke, revoke_session
+from postroom.live.grant import MEDIA_TYPE, Grant, Scope, cookie_path, from_another_host, parse_scope, with_scope
+from postroom.live.page import position, queue_names, signing_secret
 from postroom.live.token import COOKIE, LIFETIME
 
 from . import event_progress
+from .live_logins import SESSION, revoke_on_flush
 
 TOKEN_PATH = "/postroom-live-token"  # noqa: S105 - an address
-"""Answered by the middleware: an open page fetches a new cookie here when its token has expired."""
-
-SESSION = "postroom_live"
-"""The session's entry that identifies it for live events. Django's session key may change during a login."""
-
-log = logging.getLogger("postroom")
+"""Answered by the middleware: an open page renews its token here."""
 
 
 class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
@@ -49,33 +45,70 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
         """Records the stream's position, and serves the URLs for tokens and for progress."""
         request.live_since = time.time()  # type: ignore[attr-defined]
         if request.path_info == TOKEN_PATH:
-            allowed = new_token(request)
-            headers = {"Cache-Control": "no-store", "Content-Type": "text/plain"}
-            return HttpResponse(allowed, status=200 if allowed else 403, headers=headers)
+            return token_response(request)
         if request.path_info == event_progress.PATH:
             return event_progress.answer(request, user_of(request))
         if settings().live_audiences is not None:
             request.live_position = position()  # type: ignore[attr-defined]
+            if hasattr(request, "session"):
+                revoke_on_flush(request.session)
         return None
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        """Sets or deletes the cookie with the token."""
-        fresh = getattr(request, "live_token", None)
-        path = "/" + live_url().partition("/")[2]
-        if fresh is not None:
-            response.set_cookie(
-                COOKIE,
-                fresh,
-                max_age=int(LIFETIME),
-                path=path,
-                domain=django_settings.SESSION_COOKIE_DOMAIN,
-                secure=request.is_secure(),
-                httponly=True,
-                samesite="Lax",
-            )
+        """Sets the cookies for a page with the tag, or deletes the browser's token after a logout."""
+        if cookies := getattr(request, "live_cookies", None):
+            _set_cookies(request, response, cookies)
+            patch_cache_control(response, private=True)
         elif getattr(request, "live_logout", False):
-            response.delete_cookie(COOKIE, path=path, domain=django_settings.SESSION_COOKIE_DOMAIN)
+            _delete_cookie(response)
         return response
+
+
+def token_response(request: HttpRequest) -> HttpResponse:
+    """Answers a request of live.js for a token, with status 403 if ``request.user`` has no audience. Return it from a
+    view of your own if the view authenticates the user, as in Django REST framework."""
+    plain = {"Cache-Control": "no-store", "Content-Type": "text/plain"}
+    try:
+        scope = parse_scope(request.GET.get("scope", ""))
+    except PostroomError as error:
+        return HttpResponse(str(error), status=400, headers=plain)
+    grant = _grant(request, scope)
+    _leave_session_alone(request)
+    if grant is None:
+        response = HttpResponse(status=403, headers=plain)
+        if not scope:
+            _delete_cookie(response)
+        return response
+    wants_grant = MEDIA_TYPE in request.headers.get("Accept", "")
+    if wants_grant:
+        bound = not from_another_host(request.method or "", request.headers.get("Origin", ""), request.get_host())
+        options = {**grant.options(bound), "url": live_url(), "since": position()}
+        response = JsonResponse(options, content_type=MEDIA_TYPE, headers={"Cache-Control": "no-store"})
+    else:
+        response = HttpResponse(grant.rights, headers=plain)
+    _set_cookies(request, response, grant.cookies(shared=not (wants_grant and scope)))
+    return response
+
+
+def page_options(request: Any, scope: Scope) -> dict[str, object] | None:
+    """Returns the options with which live.js connects a page, and has the middleware set the cookies. Returns None if
+    the user has no audience in this scope. Raises PostroomError."""
+    encoded = msgspec.json.encode(scope).decode()
+    grant = _grant(request, parse_scope(encoded))  # a scope that a renewal would refuse fails now
+    if grant is None:
+        if not scope:
+            request.live_logout = True
+        return None
+    request.live_cookies = grant.cookies()
+    query = f"?{urlencode({'scope': encoded})}" if scope else ""  # a cached older script ignores the option
+    return {
+        **grant.options(),
+        "url": live_url(),
+        "since": request.live_position,
+        "renew": get_script_prefix().rstrip("/") + TOKEN_PATH + query,
+        "scope": scope,
+        "method": request.method,
+    }
 
 
 def live_url() -> str:
@@ -84,19 +117,45 @@ def live_url() -> str:
     return url if url.startswith(("/", ":")) or "://" in url else f"{get_script_prefix()}{url}"
 
 
-def new_token(request: HttpRequest) -> str:
-    """Stores a new token on the request, for the middleware's cookie, and returns a hash of the user's rights, so
-    that a page notices a change. If the user has no audience, has the cookie deleted and returns an empty string.
-    Raises PostroomError."""
-    names = list(audiences()(request))
+def _grant(request: HttpRequest, scope: Scope) -> Grant | None:
+    """Returns what the user may do in this scope, or None if the user has no audience. Raises PostroomError."""
+    since = getattr(request, "live_since", time.time())  # rights may have changed since the request began
+    names = list(with_scope(audiences(), scope)(request))
     if not names:
-        request.live_logout = True  # type: ignore[attr-defined]
-        return ""
+        return None
     user = user_of(request)
     publish = queue_names(queues()(request)) if user else []
-    since = getattr(request, "live_since", None)  # not now: rights may have changed since they were read
-    request.live_token = token(user, names, since, publish, session_of(request))  # type: ignore[attr-defined]
-    return rights(user, names, publish)
+    session = getattr(request, "session", None)
+    if session is None or str(session.get(SESSION_KEY)) != user:  # the login, if any, is not the session's
+        return Grant(signing_secret(), user, names, publish, since)
+    return Grant(signing_secret(), user, names, publish, since, session.get(SESSION, ""), session.get_expiry_age())
+
+
+def _leave_session_alone(request: Any) -> None:
+    """Keeps SessionMiddleware from treating a renewal as a visit. It would prolong the session, so that an open page
+    is never logged out. It would also delete the cookie of a session that has ended, although a concurrent login or
+    change of password may just have replaced that cookie."""
+    request.COOKIES.pop(django_settings.SESSION_COOKIE_NAME, None)
+    if django_settings.SESSION_SAVE_EVERY_REQUEST and hasattr(request, "session") and not request.session.modified:
+        request.session.save = lambda must_create=False: None
+
+
+def _set_cookies(request: HttpRequest, response: HttpResponse, cookies: dict[str, str]) -> None:
+    for name, value in cookies.items():
+        response.set_cookie(
+            name,
+            value,
+            max_age=int(LIFETIME),
+            path=cookie_path(live_url()),
+            domain=django_settings.SESSION_COOKIE_DOMAIN,
+            secure=request.is_secure(),
+            httponly=True,
+            samesite="Lax",
+        )
+
+
+def _delete_cookie(response: HttpResponse) -> None:
+    response.delete_cookie(COOKIE, path=cookie_path(live_url()), domain=django_settings.SESSION_COOKIE_DOMAIN)
 
 
 def user_of(request: HttpRequest) -> str:
@@ -105,13 +164,7 @@ def user_of(request: HttpRequest) -> str:
     return str(user.pk) if user is not None and user.is_authenticated else ""
 
 
-def session_of(request: HttpRequest) -> str:
-    """Returns the id of the session for live events; empty if there is none."""
-    session = getattr(request, "session", None)
-    return "" if session is None else str(session.get(SESSION, ""))
-
-
-def audiences() -> Callable[[HttpRequest], Iterable[str]]:
+def audiences() -> Callable[..., Iterable[str]]:
     """Returns the function that the setting LIVE_AUDIENCES names. Raises SettingsError."""
     if settings().live_audiences is None:
         raise SettingsError(
@@ -133,30 +186,3 @@ def _function(setting: str) -> Callable[[HttpRequest], Iterable[Any]]:
         return import_string(path)  # type: ignore[no-any-return]
     except (ImportError, ValueError) as error:
         raise SettingsError(f"{setting.upper()} is {path!r}, which cannot be imported: {error}") from error
-
-
-def _log_in(sender: object, request: HttpRequest | None, **_: object) -> None:
-    if request is not None and hasattr(request, "session") and settings().live_audiences is not None:
-        request.session.setdefault(SESSION, secrets.token_urlsafe(9))  # it may log in a second time
-
-
-def _log_out(sender: object, request: HttpRequest | None, user: Any, **_: object) -> None:
-    """Revokes this session's tokens and has the cookie deleted, which disconnects the browser's other tabs but not
-    the user's other devices. If the session has no id for live events, revokes all of the user's tokens. A
-    PostroomError or DatabaseError is only logged."""
-    if request is None or user is None or settings().live_audiences is None:
-        return
-    request.live_logout = True  # type: ignore[attr-defined]
-    try:
-        with transaction.atomic():  # so that it waits in the outbox while the broker is away
-            session = session_of(request)
-            if session:
-                revoke_session(user.pk, session)
-            else:  # it is older than this application's live events
-                revoke(user.pk)
-    except (PostroomError, DatabaseError) as error:  # not a reason to stay logged in
-        log.warning("user %s logged out, but may receive live events until the token expires: %s", user.pk, error)
-
-
-user_logged_in.connect(_log_in, dispatch_uid="postroom.live")
-user_logged_out.connect(_log_out, dispatch_uid="postroom.live")

@@ -8,7 +8,6 @@ import asyncio
 import enum
 import socket
 import struct
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -106,18 +105,14 @@ class Clients:
 
     async def keep_alive(self, every: float, position: Callable[[], str]) -> None:
         """Sends the current position to all listening clients except polls, once in ``every`` seconds and until
-        cancelled: idle clients could not resume otherwise, and proxies close silent connections. Disconnects clients
-        whose token has expired."""
+        cancelled: idle clients could not resume otherwise, and proxies close silent connections."""
         while True:
             everybody = self.all()
             pause = every / (len(everybody) // SLICE + 1)
             for start in range(0, len(everybody) or 1, SLICE):
-                now = time.time()
                 encoded = [encode(kind, position()) for kind in Kind if kind is not Kind.POLL]
                 for client in everybody[start : start + SLICE]:
-                    if client.claims.expires < now:
-                        client.close(TOKEN_EXPIRED)
-                    elif client.listens and client.kind is not Kind.POLL:
+                    if client.listens and client.kind is not Kind.POLL:
                         self._write(client, [encoded[client.kind]])
                 await asyncio.sleep(pause)
 

@@ -9,7 +9,7 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -25,7 +25,7 @@ from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, Client, Clients, Kind, en
 from .from_browsers import Refused
 from .revocations import Revocations
 from .send import EVENTS
-from .token import BadToken, Claims, check
+from .token import COOKIE, BadToken, Claims, check
 from .token_bucket import RateLimit
 from .window import REPEATS_WITHIN, Ahead, StreamEvent, Window
 
@@ -53,6 +53,10 @@ STATUSES: Final = {TOKEN_EXPIRED: 401, TOKEN_REVOKED: 410}
 
 BROKER_LOST: Final = "this server has lost the broker"
 STOPS: Final = "this server stops"
+
+SCOPED: Final = "scoped"
+"""The path below the server's address at which pages with a scope connect. Servers of release 92c4fb24 and earlier do
+not have it. They would ignore the page's token, and send it the events of the cookie, which may be another tab's."""
 
 MODULE: Final = Path(__file__).parents[1] / "django" / "static" / "postroom" / "live.js"
 MODULE_HEADERS: Final = {"Cache-Control": "max-age=300", "Access-Control-Allow-Origin": "*"}
@@ -207,13 +211,17 @@ class Hub:
             raise Refused(403, f"pages of {origin[:200]} may not connect: add it to the setting live_origins")
         return {**common, "Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true"}
 
-    def claims(self, authorization: str, cookie: Callable[[], str]) -> Claims:
-        """Returns the claims of the bearer token in ``authorization``, or else of the token that ``cookie`` returns.
-        Raises Refused if the token is missing, invalid, expired or revoked."""
-        kind, _, bearer = authorization.partition(" ")
-        token = bearer if kind == "Bearer" else cookie()  # else it is for a proxy
+    def claims(
+        self, token: str, authorization: str, cookie: Callable[[str], str | None], query: Container[str]
+    ) -> Claims:
+        """Returns the claims of the page's own ``token``, or else of the bearer token in ``authorization``, or else
+        of the token in the cookie. Raises Refused if the token is missing, invalid, expired or revoked."""
+        if "legacy" in query:  # after a failed attempt, live.js tries whether the server knows only the cookie
+            raise Refused(503, "this server needs the page's own token")
+        kind, _, bearer = authorization.partition(" ")  # any other kind is for a proxy
+        token = token or (bearer if kind == "Bearer" else cookie(COOKIE) or "")
         try:
-            claims = check(self._secret, token)
+            claims = check(self._secret, token, cookie)
         except BadToken as error:
             raise Refused(401, str(error)) from None
         if reason := self._revocations.void(claims):
@@ -299,9 +307,11 @@ class Hub:
     async def connected(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims) -> AsyncIterator[Client]:
         client = Client(kind, transport, claims)
         self.clients.add(client)
+        expiry = asyncio.get_running_loop().call_later(claims.expires - time.time(), client.close, TOKEN_EXPIRED)
         try:
             yield client
         finally:
+            expiry.cancel()
             self.clients.remove(client)
 
     async def catch_up(self, client: Client, position: str) -> None:

@@ -21,6 +21,8 @@ log = logging.getLogger("postroom.live")
 
 OUTCOME: Final = "live:publish"
 """The field of a live event that says what became of an event that a browser has published."""
+THREAD: Final = "postroom-outcomes"
+"""The name of the short-lived threads that send the outcomes of async workers."""
 
 
 def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = None) -> None:
@@ -28,19 +30,23 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
     Call it once, where the workers are declared; in Django this happens by itself.
 
     ``inside``: opens a transaction, so that an outcome can wait in the outbox while the broker is unavailable.
-    Without it, and for async workers, such an outcome is lost, and the log says so."""
+    Without it, such an outcome is lost, and the log says so. For async workers it is called on a new thread."""
+
+    def send(published: list[tuple[str, str]], state: str, reason: str) -> None:
+        if inside is None:
+            _send_now(published, state, reason)
+        else:
+            with inside():
+                _send(published, state, reason, outbox=True)
 
     def report(events: Iterable[tuple[str, Headers]], state: str, reason: str = "") -> None:
         published = [(_as_sent(each), str(headers[PUBLISHER])) for each, headers in events if PUBLISHER in headers]
         if not published:
             return
         if asyncio._get_running_loop() is not None:  # an async worker's, which must not wait for us
-            start(lambda: _send_now(published, state, reason), "postroom-outcomes")
-        elif inside is None:
-            _send_now(published, state, reason)
+            start(lambda: send(published, state, reason), THREAD)
         else:
-            with inside():
-                _send(published, state, reason, outbox=True)
+            send(published, state, reason)
 
     def around(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         pairs = [(event.id, event.headers) for event in events]

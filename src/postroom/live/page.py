@@ -83,13 +83,19 @@ def token(
     also accepted in the position of ``since``. ``session``: a name of this login, for ``revoke_session``.
 
     Raises SettingsError without the setting live_secret, and UnknownQueue."""
-    secret = settings().live_secret
-    if secret is None:
-        raise SettingsError("live events need the setting live_secret, which signs the tokens of browsers")
+    secret = signing_secret()
     if since is not None and not isinstance(since, int | float):
         return token(user, audiences, None, since, session)
     queues = queue_names([publish] if isinstance(publish, str | Queue) else publish)
     return issue(secret, getattr(user, "pk", user), audiences, since=since, publish=queues, session=session)
+
+
+def signing_secret() -> str:
+    """Returns the setting live_secret. Raises SettingsError if there is none."""
+    secret = settings().live_secret
+    if secret is None:
+        raise SettingsError("live events need the setting live_secret, which signs the tokens of browsers")
+    return secret
 
 
 def queue_names(queues: Iterable[Queue[Any] | str]) -> list[str]:

@@ -86,7 +86,7 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
 
 def revoke_session(user: object, session: str) -> None:
     """Revokes, as ``revoke`` does, only the tokens that were issued for this session."""
-    body = _codec(list).encode(REVOKED, [str(user), session])
+    body = _codec(list).encode(REVOKED, [str(getattr(user, "pk", user)), session])
     send_messages(REVOKED, [Message(new_id(), body, {}, time.time())])
 
 

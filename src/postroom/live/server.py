@@ -22,13 +22,16 @@ from postroom.extend import Broker
 from . import from_browsers, heartbeat
 from .connections import Client, Kind, frame
 from .from_browsers import Refused
-from .hub import BROKER_LOST, MODULE, MODULE_HEADERS, RECONNECT, SLOWEST_READ, STATUSES, Hub
-from .token import COOKIE, Claims
+from .hub import BROKER_LOST, MODULE, MODULE_HEADERS, RECONNECT, SCOPED, SLOWEST_READ, STATUSES, Hub
+from .token import HEADER, Claims
 
 REFUSED_AFTER: Final = 1.0  # seconds: whoever floods the server with bad requests waits for each
 MAX_RAPID_PINGS: Final = 20  # pings of a connection within a second after another: a flood would stop this server
 SEND_BUFFER: Final = 131_072  # bytes sent to a client that has not read them; Linux doubles it
 MAX_RECEIVED: Final = 4096  # bytes of a message from a client that may not publish
+PROTOCOL: Final = "postroom"
+"""A browser cannot add headers to a WebSocket, so a page offers two subprotocols: this one, and then its token."""
+PREFLIGHT: Final = {"Access-Control-Allow-Headers": f"{HEADER}, Authorization", "Access-Control-Max-Age": "7200"}
 
 
 class LiveServer:
@@ -61,24 +64,20 @@ class LiveServer:
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         last = request.path.rpartition("/")[2]
-        posted = request.method == "POST" and not last
-        if request.method != "GET" and not posted:
-            return web.Response(status=405, headers={"Allow": "GET" if last else "GET, POST"})
-        if last == "health":
-            status, figures = self._hub.health()
-            return web.json_response(figures, status=status)
-        if last == "live.js":
-            return web.FileResponse(MODULE, headers=MODULE_HEADERS)
-        if last:
-            return web.Response(status=404)
+        if last not in ("", SCOPED):
+            return self._resource(request, last)
+        if request.method not in ("GET", "POST", "OPTIONS"):
+            return web.Response(status=405, headers={"Allow": "GET, POST, OPTIONS"})
+        posted = request.method == "POST"
         upgrade = request.headers.get("Upgrade", "").lower() == "websocket"
         streams = not upgrade and not posted and "text/event-stream" in request.headers.get("Accept", "")
         headers: dict[str, str] = {}
         try:
             headers = self._hub.headers(request.headers.get("Origin"), request.host)
-            claims = self._hub.claims(
-                request.headers.get("Authorization", ""), lambda: request.cookies.get(COOKIE, "")
-            )
+            if request.method == "OPTIONS":
+                return web.Response(status=204, headers={**headers, **PREFLIGHT})
+            authorization = request.headers.get("Authorization", "")
+            claims = self._hub.claims(_page_token(request), authorization, request.cookies.get, request.query)
             position = request.headers.get("Last-Event-ID") or request.query.get("since", "")
             if self._hub.broker_lost and not streams:
                 raise Refused(503, BROKER_LOST)
@@ -97,7 +96,9 @@ class LiveServer:
             if refused.status != 503:
                 await asyncio.sleep(REFUSED_AFTER)
             if upgrade and refused.status != 429:  # who asks too often gets the cheapest answer
-                response = web.WebSocketResponse(compress=False, max_msg_size=MAX_RECEIVED, timeout=0.0)
+                response = web.WebSocketResponse(
+                    compress=False, max_msg_size=MAX_RECEIVED, timeout=0.0, protocols=[PROTOCOL]
+                )
                 await response.prepare(request)
                 await response.close(code=4000 + refused.status, message=str(refused).encode())
                 return response
@@ -109,9 +110,20 @@ class LiveServer:
                 answer.force_close()
             return answer
 
+    def _resource(self, request: web.BaseRequest, name: str) -> web.StreamResponse:
+        """Answers a request that needs no token."""
+        if request.method != "GET":
+            return web.Response(status=405, headers={"Allow": "GET"})
+        if name == "health":
+            status, figures = self._hub.health()
+            return web.json_response(figures, status=status)
+        return web.FileResponse(MODULE, headers=MODULE_HEADERS) if name == "live.js" else web.Response(status=404)
+
     async def _socket(self, request: web.BaseRequest, claims: Claims, position: str) -> web.WebSocketResponse:
         most = from_browsers.MAX_BYTES + 1 if claims.queues else MAX_RECEIVED  # aiohttp refuses the size itself
-        response = web.WebSocketResponse(compress=False, autoping=False, max_msg_size=most, timeout=2.0)
+        response = web.WebSocketResponse(
+            compress=False, autoping=False, max_msg_size=most, timeout=2.0, protocols=[PROTOCOL]
+        )
         await response.prepare(request)
         async with self._hub.connected(Kind.SOCKET, _transport(request), claims) as client:
             await self._hub.catch_up(client, position)
@@ -168,6 +180,11 @@ class LiveServer:
         kind = Kind.STREAM if request.version >= (1, 1) else Kind.PLAIN_STREAM
         await self._hub.stream(kind, _transport(request), claims, position)
         return response
+
+
+def _page_token(request: web.BaseRequest) -> str:
+    protocol, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
+    return token.strip() if protocol == PROTOCOL else request.headers.get(HEADER, "")
 
 
 def _transport(request: web.BaseRequest) -> asyncio.WriteTransport:

@@ -2,14 +2,17 @@
 
 A token is ``PAYLOAD.SIGNATURE``, both in URL-safe base64 without padding. The payload is compressed JSON (``zlib``);
 the signature is its HMAC-SHA256 with the application's secret. It travels in a cookie, which browsers limit to 4,096
-bytes: that is room for some 700 audiences such as ``channel:3``."""
+bytes: that is room for some 700 audiences such as ``channel:3``.
+
+A page's own token is visible to its scripts, so it is *bound*: it begins with ``~``, and it is valid only
+together with an HttpOnly cookie of the same login."""
 
 import hashlib
 import hmac
 import time
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -22,10 +25,13 @@ from postroom.errors import PostroomError
 from .send import check_audiences
 
 COOKIE: Final = "postroom_live"
+HEADER: Final = "Postroom-Token"
+"""Carries a page's token. Authorization may belong to a proxy, or to the application around a mount."""
 LIFETIME: Final = 3600.0
-"""Seconds for which a token is valid. Then the connection is closed, and the page fetches a new token."""
+"""Seconds for which a token is valid at most. Then the connection is closed, and the page fetches a new token."""
 MAX_TOKEN_LENGTH: Final = 3900
 MAX_JSON: Final = 65_536
+_BOUND: Final = "~"
 _SECRET_ENDINGS: Final = ("", "\n", "\r\n", "\r", " ")
 """White space around the secret does not matter. But releases 9828227 and ad953c2 include it in the key, and must
 accept new tokens during a deploy. So these usual endings remain in the key that signs, and every process accepts all
@@ -62,10 +68,12 @@ def issue(
     since: float | None = None,
     publish: Iterable[str] = (),
     session: str = "",
+    bound: bool = False,
 ) -> str:
     """Returns a signed token for ``user``, valid for ``lifetime`` seconds. ``audiences``: one, or several. ``since``:
     when the rights of the user were read, by ``time.time``; now by default. A later revocation makes the token void.
     ``publish``: the names of the queues to which the user may publish. ``session``: see ``Claims``.
+    ``bound``: the token is valid only together with ``binding_cookie``.
 
     Raises PostroomError where the token would not fit a cookie, and where somebody without an id would publish."""
     names = (audiences,) if isinstance(audiences, str) else tuple(dict.fromkeys(audiences))
@@ -87,15 +95,25 @@ def issue(
             f"user {user!r} would listen to {len(names)} audiences, which is more than fits a cookie: use larger"
             ' audiences, such as "team:1" for all its channels'
         )
-    return token
+    return f"{_BOUND}{payload}.{_text(_signature(key, payload, 'bound token'))}" if bound else token
 
 
-def check(secret: str, token: str) -> Claims:
-    """Returns a token's claims, if this secret signed it and it has not expired. Raises BadToken."""
+def binding_cookie(secret: str, user: str, session: str) -> tuple[str, str]:
+    """Returns the name and the value of the cookie that the bound tokens of a login need. It grants nothing alone.
+    Each user has another name, because tabs with bearer tokens may belong to different users."""
+    value = _signature(trimmed(secret), msgspec.json.encode([user, session]).decode(), "cookie")
+    return f"{COOKIE}_{zlib.crc32(user.encode()):08x}", _text(value[:16])
+
+
+def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda _: None) -> Claims:
+    """Returns a token's claims, if this secret signed it and it has not expired. ``cookie`` returns the request's
+    cookie of a name. Raises BadToken."""
+    bound, token = token.startswith(_BOUND), token.removeprefix(_BOUND)
     payload, _, signature = token.partition(".")
     if not signature or len(token) > MAX_TOKEN_LENGTH or not token.isascii():
         raise BadToken("there is no token" if not token else "the token is damaged")
-    if not any(hmac.compare_digest(_text(_signature(key, payload)), signature) for key in (secret, *_keys(secret))):
+    expected = (_signature(key, payload, "bound token" if bound else "token") for key in (secret, *_keys(secret)))
+    if not any(hmac.compare_digest(_text(each), signature) for each in expected):
         raise BadToken("the token was not signed with this application's secret")
     try:
         unpacked = zlib.decompressobj().decompress(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)), MAX_JSON)
@@ -104,6 +122,10 @@ def check(secret: str, token: str) -> Claims:
         raise BadToken("the token is damaged") from error
     if claims.expires < time.time():
         raise BadToken("the token has expired")
+    if bound:
+        name, value = binding_cookie(secret, claims.user, claims.session)
+        if not hmac.compare_digest((cookie(name) or "").encode(errors="replace"), value.encode()):
+            raise BadToken("the token is valid only together with the cookie of its login")
     return claims
 
 
@@ -111,8 +133,8 @@ def _keys(secret: str) -> list[str]:
     return [trimmed(secret) + ending for ending in _SECRET_ENDINGS]
 
 
-def _signature(secret: str, payload: str) -> bytes:
-    return hmac.digest(f"postroom live token:{secret}".encode(), payload.encode(), hashlib.sha256)
+def _signature(secret: str, payload: str, purpose: str = "token") -> bytes:
+    return hmac.digest(f"postroom live {purpose}:{secret}".encode(), payload.encode(), hashlib.sha256)
 
 
 def _text(data: bytes) -> str:

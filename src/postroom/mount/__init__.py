@@ -50,7 +50,7 @@ def mount_live(
     prefix: str,
     *,
     user: Callable[..., Any],
-    audiences: Callable[[Any], Any],
+    audiences: Callable[..., Any],
     queues: Callable[[Any], Any] | None = None,
     secret: str | None = None,
 ) -> App:
@@ -58,7 +58,8 @@ def mount_live(
 
     ``user`` and the result are as for ``mount_dashboard``. ``audiences(user)`` returns the names of the audiences
     that the user may listen to, and ``queues(user)`` the queues to which the user's pages may publish; by default
-    none. ``secret`` signs the tokens, unless there is a setting ``live_secret``.
+    none. ``secret`` signs the tokens, unless there is a setting ``live_secret``. ``audiences(user, scope)``
+    also gets the page's scope, a dict of strings that comes from the browser.
 
     Raises SettingsError if ``secret`` is too short."""
     live, prefix = Live(audiences, queues, secret), _checked(prefix)

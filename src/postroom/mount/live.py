@@ -11,7 +11,7 @@ import msgspec
 from postroom import extend
 from postroom.base.settings import PARSERS
 from postroom.base.system.threads import in_background, new_lock, patched_by_gevent
-from postroom.errors import SettingsError
+from postroom.errors import PostroomError, SettingsError
 
 from .route import Request, Response, plain
 from .users import id_of, logged_in
@@ -24,7 +24,7 @@ class Live:
     """The arguments are those of ``mount_live``."""
 
     def __init__(
-        self, audiences: Callable[[Any], Any], queues: Callable[[Any], Any] | None, secret: str | None
+        self, audiences: Callable[..., Any], queues: Callable[[Any], Any] | None, secret: str | None
     ) -> None:
         if secret is not None:
             PARSERS["live_secret"](secret, "the argument secret of mount_live")
@@ -35,8 +35,8 @@ class Live:
         self._running: tuple[object, MountedServer] | None = None
 
     def token(self, request: Request) -> Future[Response]:
-        """Returns a future for the response that sets the cookie with the user's token, and tells ``join`` of live.js
-        how to connect. A user who is not logged in or has no audiences gets status 403, and the cookie is deleted."""
+        """Returns a future for the response with a page's grant, which tells live.js how to connect. A user who is
+        not logged in or has no audiences gets status 403."""
         return in_background(lambda: self._token(request), "postroom-live-token")
 
     def answer(self, request: Request) -> Future[Response]:
@@ -63,24 +63,34 @@ class Live:
         return server.answer(request)
 
     def _token(self, request: Request) -> Response:
-        from postroom.live.page import position, queue_names, rights
-        from postroom.live.token import COOKIE, LIFETIME, issue
+        from postroom.live.grant import MEDIA_TYPE, Grant, cookie_path, from_another_host, parse_scope, with_scope
+        from postroom.live.page import position, queue_names
+        from postroom.live.token import COOKIE, LIFETIME
 
+        try:
+            scope = parse_scope(request.parameters().get("scope", ""))
+        except PostroomError as error:
+            return plain(400, str(error))
         url, transport = self._server_for(request)
-        path = "/" + url.rpartition("//")[2].partition("/")[2]
-        names = request.call(logged_in, request.user) and _listed(request, self._audiences)
+        path = cookie_path(url)
+        names = request.call(logged_in, request.user) and _listed(request, with_scope(self._audiences, scope))
         if not names:
-            return plain(403, "You receive no live events.", request.set_cookie(COOKIE, "", path, "Max-Age=0"))
+            deleted = [] if scope else [request.set_cookie(COOKIE, "", path, "Max-Age=0")]
+            return plain(403, "You receive no live events.", *deleted)
         user, queues = request.call(id_of, request.user), queue_names(_listed(request, self._queues))
-        token = issue(self._secret(), user, names, since=request.began, publish=queues)
-        options = {"url": quote(url, "/:[]"), "transport": transport, "user": user}
-        headers = [
-            ("Content-Type", "application/json"),
-            ("Cache-Control", "no-store"),
-            ("Postroom-Position", position()),  # the body changes only with the user's rights
-            request.set_cookie(COOKIE, token, path, f"Max-Age={LIFETIME:.0f}"),
-        ]
-        return Response(200, headers, msgspec.json.encode({**options, "rights": rights(user, names, queues)}))
+        grant, since = Grant(self._secret(), user, names, queues, request.began), position()
+        headers = [("Cache-Control", "no-store"), ("Postroom-Position", since)]
+        for name, value in grant.cookies(shared=not scope).items():
+            headers.append(request.set_cookie(name, value, path, f"Max-Age={LIFETIME:.0f}"))
+        server = {"url": quote(url, "/:[]"), "transport": transport}
+        # Release 92c4fb24 answers with this text, and scripts compare all of it to notice a change of rights.
+        rights = msgspec.json.encode({**server, "user": user, "rights": grant.rights})
+        if MEDIA_TYPE not in request.headers.get("accept", ""):
+            return Response(200, [*headers, ("Content-Type", "application/json")], rights)
+        origin, host = request.headers.get("origin", ""), request.headers.get("host", "")
+        options = grant.options(bound=not from_another_host(request.method, origin, host))
+        body = msgspec.json.encode({**server, **options, "rights": rights.decode(), "since": since})
+        return Response(200, [*headers, ("Content-Type", MEDIA_TYPE)], body)
 
     def _server_for(self, request: Request) -> tuple[str, str]:
         """Returns the URL and the transport with which the browser connects: a WebSocket if the setting ``live_url``

@@ -22,8 +22,8 @@ from postroom.base.system import threads
 from postroom.live import from_browsers, heartbeat
 from postroom.live.connections import Kind
 from postroom.live.from_browsers import Refused
-from postroom.live.hub import BROKER_LOST, RECONNECT, STOPS, Hub
-from postroom.live.token import COOKIE, Claims
+from postroom.live.hub import BROKER_LOST, RECONNECT, SCOPED, STOPS, Hub
+from postroom.live.token import HEADER, Claims
 
 from .route import Request, Response, plain
 
@@ -96,7 +96,7 @@ class MountedServer:
         yield
 
     async def _answer(self, request: Request) -> Response:
-        if request.path not in ("/", "/health"):
+        if request.path not in ("/", f"/{SCOPED}", "/health"):
             return plain(404, "There is no such page.")
         await self._admits.wait()
         hub, headers = self._hub, {}
@@ -107,7 +107,8 @@ class MountedServer:
             if request.path == "/health":
                 return _json(*hub.health(), {"Cache-Control": "no-store"})
             headers = hub.headers(request.headers.get("origin"), request.headers.get("host", ""))
-            claims = hub.claims(request.headers.get("authorization", ""), lambda: request.cookie(COOKIE))
+            token, authorization = request.headers.get(HEADER.lower(), ""), request.headers.get("authorization", "")
+            claims = hub.claims(token, authorization, request.cookie, request.parameters())
             if hub.broker_lost:
                 raise Refused(503, BROKER_LOST)
             if request.method == "POST":
@@ -143,7 +144,7 @@ async def _poll(hub: Hub, request: Request, claims: Claims, position: str, heade
     if request.wait_for is None:
         body = await hub.poll(_Pipe(), claims, position, wait=False)
         pause = (PAUSE if body.endswith(b":[]}") else BUSY_PAUSE) + HASTY_PAUSE * hub.haste(claims)
-        headers = {**headers, "Postroom-Pause": f"{pause:.2f}"}
+        headers = {**headers, "Postroom-Pause": f"{pause:.2f}", "Access-Control-Expose-Headers": "Postroom-Pause"}
     else:
         await asyncio.sleep(hub.haste(claims))
         body = await hub.poll(_Pipe(), claims, position, "now" not in request.parameters())

@@ -4,13 +4,12 @@ from typing import Any
 
 from django import template
 from django.templatetags.static import static
-from django.urls import get_script_prefix
 from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
 from postroom.base.wire.message import id_for_job
 from postroom.django.event_progress import address, shown
-from postroom.django.live import TOKEN_PATH, audiences, live_url, new_token, user_of
+from postroom.django.live import audiences, page_options, user_of
 from postroom.errors import PostroomError
 from postroom.extend import Queue, find_queue
 from postroom.extensions.event_status import EventStatus
@@ -19,21 +18,15 @@ register = template.Library()
 
 
 @register.simple_tag(takes_context=True)
-def live_events(context: dict[str, Any]) -> SafeString:
+def live_events(context: dict[str, Any], **scope: object) -> SafeString:
     """Renders the scripts that connect the page to live events and issues its token, or renders nothing if the user
-    has no audience. Put it into the ``head``."""
+    has no audience. The function LIVE_AUDIENCES gets ``scope``, with strings as values. Put the tag into the
+    ``body``, which htmx and Turbo replace."""
     audiences()  # says what is missing
     request = _request(context, "live_events")
-    rights = new_token(request)
-    if not rights:
+    page = page_options(request, {name: str(value) for name, value in scope.items()})
+    if page is None:
         return SafeString("")
-    page = {
-        "url": live_url(),
-        "since": request.live_position,
-        "renew": get_script_prefix().rstrip("/") + TOKEN_PATH,
-        "rights": rights,
-        "user": user_of(request),
-    }
     script = format_html('<script type="module" src="{}"></script>', static("postroom/live.js"))
     return SafeString(json_script(page, "postroom-live") + script)
 

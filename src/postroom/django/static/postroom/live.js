@@ -9,7 +9,8 @@
  *
  * If events were missed that the server no longer has, the page is reloaded. To load only its data instead, listen to
  * "live:reload" and call preventDefault(). The same holds for "live:revoked": what the user may see has changed, or the
- * user has signed out, so the page is reloaded, or fetches its data again.
+ * user has signed out, so the page is reloaded, or fetches its data again. A page that answered a POST is never reloaded:
+ * its state becomes "stale".
  *
  * live.publish("orders", { book: 7 }) publishes to a queue that the application has opened for this user. It returns the
  * event's id, and the page is told how far the event is:
@@ -22,21 +23,14 @@
  * given up never has it later.
  *
  * With mount_live, a page is connected by <script type="module" src="/live/live.js" data-postroom-live="POSITION">, or
- * calls live = await join({ since, headers }). Other pages call live = connect({ url, since, renew, user }).
+ * calls live = await join({ scope, since, headers, signal }). live.d.ts describes the options.
  *
- * @typedef {object} Options
- * @property {string} url where the live server is: "/live/", or ":8001/live/" for a port of the page's own host
- * @property {string} [since] the position from which the page's data was read; by default only new events come
- * @property {string} [renew] an address that sends a new cookie with a token
- * @property {string} [rights] what that address answers as long as the user's rights are the same; by default every
- *   revocation counts as a change
- * @property {string} [user] the user's id, as in the token; only who has one can publish
- * @property {"websocket" | "stream" | "poll"} [transport] the best one that the server has; by default the first
- * @property {() => HeadersInit} [headers] those for `renew`, if the login is not in a cookie
- * @property {EventTarget} [target] where the events go; the document by default
+ * Each connection has a grant of its own: a token for its audiences, which it renews before the token's lease ends.
  *
+ * @typedef {import("./live.js").ConnectOptions & { token?: string, lease?: number, method?: string }} Options
+ *   `lease` is the seconds for which `token` is valid, and `method` that of the request which the page answered
  * @typedef {{ id: string, event?: unknown, events?: { id: string, event: unknown }[], reload?: true }} Message
- * @typedef {"connecting" | "connected" | "logged out"} State
+ * @typedef {import("./live.js").State} State
  * @typedef {{ since: string, message: Message }} Received what came after this position
  * @typedef {{ status: number, error?: string }} Answer to an event that was published
  *
@@ -51,6 +45,7 @@
 
 const SILENT = 60_000; // ms without a word, after which a connection is dead: the server speaks every 25 s
 const LONGEST_PAUSE = 15_000; // ms between attempts
+const LONGEST_REFUSED = 30_000; // ms between requests for a token while the user is logged out
 const FALLBACK = 600_000; // ms after which a WebSocket is tried again
 const TRANSPORTS = [overWebSocket, overStream, overPolling];
 // ms until each has said something. Some networks neither let a WebSocket through nor refuse it, and a proxy that collects
@@ -63,6 +58,9 @@ const PAUSE = 2000; // ms before an event is sent again that the server could no
 const LARGEST = 65_536; // bytes of an event
 const LASTING = [400, 403, 413, 500]; // answers that would be the same the next time
 const STORED = "postroom-published"; // in sessionStorage
+const GRANT = "application/vnd.postroom.grant+json";
+const SLOTS = 3; // requests that connections with a scope may keep open, of the six that HTTP/1.1 gives a browser
+const TAG = "#postroom-live, script[data-postroom-live]";
 
 /** The token is not valid. With status 410 it was revoked: what the user may see has changed. */
 class Unauthorized extends Error {
@@ -74,33 +72,51 @@ class Unauthorized extends Error {
 }
 
 /**
- * Connects to the live events that the application has mounted where this script is. Waits until the user is logged in.
+ * Connects, by default to the live events that are mounted where this script is. Waits until the user is logged in.
  *
- * @param {Pick<Options, "since" | "headers" | "target">} options
+ * @param {import("./live.js").JoinOptions} options
+ * @returns {Promise<import("./live.js").Live>}
  */
-export async function join({ since, headers, target = document } = {}) {
-  const renew = new URL("token", import.meta.url).href;
-  for (let failures = 1; ; failures++) {
-    const response = await askForToken(renew, headers);
-    const rights = response?.ok && (await response.text().catch(() => ""));
-    if (response && rights) {
-      since ||= response.headers.get("Postroom-Position") ?? "";
-      return connect({ ...JSON.parse(rights), rights, since, renew, headers, target });
-    }
-    const refused = response && !response.ok && response.status < 500;
-    target.dispatchEvent(new CustomEvent("live:state", { detail: refused ? "logged out" : "connecting" }));
-    await new Promise((resolve) => {
-      if (refused) document.addEventListener("visibilitychange", resolve, { once: true });
-      else setTimeout(resolve, Math.random() * Math.min(LONGEST_PAUSE, 500 * 2 ** failures));
+export function join({ renew = new URL("token", import.meta.url).href, ...options } = {}) {
+  const { signal } = options;
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const aborted = () => reject(signal?.reason);
+    signal?.addEventListener("abort", aborted);
+    const live = open({ ...options, renew }, () => {
+      signal?.removeEventListener("abort", aborted);
+      resolve(live);
     });
-  }
+  });
 }
 
 /** @param {Options} options */
-export function connect({ url, since = "", renew, rights, user = "", headers, transport: best, target = document }) {
-  const address = new URL(url.startsWith(":") ? `//${location.hostname}${url}` : url, location.href);
-  let position = since;
-  const first = best === "poll" ? 2 : best === "stream" ? 1 : 0;
+export function connect(options) {
+  if (options.url === undefined && !options.renew) throw new TypeError("connect() needs the option url or renew");
+  return open(options, () => {});
+}
+
+/** @param {Options} options @param {() => void} granted is called after each new token */
+function open(options, granted) {
+  const { headers, signal, target = document } = options;
+  let { token, lease, rights, user = "", since: position = "" } = options;
+  const scope = Object.entries(options.scope ?? {}).map(([name, value]) => [name, String(value)]);
+  const scoped = scope.length > 0;
+  const renew = options.renew ? new URL(options.renew, document.baseURI) : undefined;
+  if (scoped) renew?.searchParams.set("scope", JSON.stringify(Object.fromEntries(scope)));
+  let address = options.url === undefined ? "" : serverAddress(options.url, location, scoped);
+  let needsToken = !address || (scoped && !token);
+  let legacy = false; // this attempt uses the cookie, as live servers of release 92c4fb24 and earlier need it
+  let switching = false; // the connection was ended only to continue with a new token
+  let refusals = 0; // of a token, in a row
+  let renewals = Promise.resolve(false); // the latest request for a token
+  /** @type {Promise<Answer | undefined> | undefined} */
+  let unanswered; // the latest event that was published over the WebSocket
+  let renewalTimer = 0;
+  let reloadTimer = 0;
+  const running = new AbortController();
+  const stopped = () => running.signal.aborted;
+  let first = rank(options.transport);
   let transport = first; // in TRANSPORTS
   let fallbackSince = 0; // ms since the epoch
   let failures = 0;
@@ -116,7 +132,7 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
 
   /** @param {string} name @param {unknown} detail */
   const tell = (name, detail) =>
-    target.dispatchEvent(new CustomEvent(`live:${name}`, { detail, cancelable: name !== "event" }));
+    !stopped() && target.dispatchEvent(new CustomEvent(`live:${name}`, { detail, cancelable: name !== "event" }));
 
   /** @param {State} now */
   const change = (now) => {
@@ -128,17 +144,48 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
 
   /** Sends an event, and returns the answer; nothing if the connection is lost. @param {string} text */
   const ask = async (text) => {
-    if (socket?.readyState !== 1) return post(address, text); // it is not open
+    if (needsToken) return undefined;
+    if (socket?.readyState !== 1) return post(address, legacy ? undefined : token, text); // it is not open
     const late = setTimeout(() => connection.abort(), UNANSWERED);
-    /** @type {Answer | undefined} */
-    const answer = await new Promise((resolve) => {
+    unanswered = new Promise((resolve) => {
       answered = resolve;
       /** @type {WebSocket} */ (socket).send(text);
     });
+    const answer = await unanswered;
     clearTimeout(late);
     return answer;
   };
-  const publisher = publishing(user, ask, (published) => tell("publish", published));
+  const newPublisher = () => publishing(user, ask, (published) => tell("publish", published));
+  let publisher = newPublisher();
+
+  const stop = () => {
+    running.abort();
+    clearTimeout(renewalTimer);
+    tabs.leave();
+    interrupt();
+  };
+
+  const close = () => {
+    stop();
+    publisher.close();
+    clearTimeout(reloadTimer);
+    signal?.removeEventListener("abort", close);
+  };
+
+  /** Stops a page that is out of date. What it publishes from now on is stored, and sent by the next page. */
+  const becomeStale = () => {
+    tabs.leave();
+    needsToken = true;
+    change("stale");
+    stop();
+  };
+
+  /** Has the page reloaded unless it answered a POST, and returns whether it will be. */
+  const reload = () => {
+    if (stopped() || (optionsOf(currentTag()).method ?? "GET").toUpperCase() !== "GET") return false;
+    reloadTimer ||= scheduleReload(() => (reloadTimer = 0));
+    return true;
+  };
 
   /** @param {Message | Answer} message */
   const receive = (message) => {
@@ -154,7 +201,7 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
     position = message.id;
     if (message.reload) {
       publisher.askAgain(); // what became of them may be among what was missed
-      if (tell("reload", undefined)) reload();
+      if (tell("reload", undefined) && !reload()) becomeStale();
     }
   };
 
@@ -167,17 +214,97 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
     return true;
   };
   const interrupt = () => (connection.abort(), wake());
-  const tabs = sharing(JSON.stringify([address, renew, rights, user]), accept, change, interrupt);
+  const tabs = sharing(() => JSON.stringify([address, renew, rights, user, GRANT]), accept, change, interrupt);
 
   /** @param {number} ms */
   const rest = (ms) =>
     new Promise((resolve) => {
-      wake = () => resolve(undefined);
-      setTimeout(resolve, ms);
+      const timer = setTimeout(resolve, stopped() ? 0 : ms);
+      wake = () => (clearTimeout(timer), resolve(undefined));
     });
 
+  const logOut = () => {
+    needsToken = true;
+    clearTimeout(renewalTimer);
+    tabs.leave();
+    connection.abort();
+    change("logged out");
+    // One refusal proves little: a bearer token is being refreshed, or the session's new cookie is on its way.
+    if ((++refusals > 1 || !renew) && revoked) {
+      revoked = false;
+      if (tell("revoked", undefined)) reload();
+    }
+  };
+
+  /** Continues with a new grant, unless the page was made for other rights. @param {Options} grant */
+  const adopt = (grant) => {
+    const changed = rights === undefined ? revoked : rights !== grant.rights;
+    revoked = false;
+    if (changed) {
+      tabs.leave();
+      connection.abort();
+      if (tell("revoked", undefined)) (reload(), becomeStale());
+      if (stopped()) return;
+    }
+    if (rights !== undefined || !address) rights = grant.rights;
+    if (!address && grant.url && renew) {
+      address = serverAddress(grant.url, renew, scoped);
+      transport = first = rank(options.transport ?? grant.transport);
+      position ||= grant.since ?? "";
+    }
+    token = grant.token;
+    lease = grant.lease ?? lease;
+    needsToken = legacy = false;
+    refusals = 0;
+    renewAfter(0.6);
+    if (grant.user !== undefined && grant.user !== user) {
+      user = grant.user;
+      publisher.close();
+      publisher = newPublisher();
+      publisher.askAgain();
+    }
+    granted();
+  };
+
+  /** Asks for a token after any request that is under way, and returns whether the application has decided. */
+  const refresh = () =>
+    (renewals = renewals.then(async () => {
+      if (stopped()) return false;
+      const grant = renew ? await askForGrant(renew, headers, !address) : null;
+      // An application of an earlier release gives no token, and has ignored the scope.
+      if (stopped() || grant === undefined || (grant && scoped && !grant.token)) return false;
+      if (grant) adopt(grant);
+      else logOut();
+      return true;
+    }));
+
+  /** Replaces the token. The connection goes on meanwhile, and also if the application does not answer. */
+  const renewNow = async () => {
+    if (!(await refresh())) return renewAfter(0);
+    for (let awaited; awaited !== unanswered; ) await (awaited = unanswered); // or it would be published twice
+    switching = true;
+    interrupt();
+  };
+
+  /** @param {number} part of the lease; browsers may delay a hidden tab's timers by a minute */
+  const renewAfter = (part) => {
+    clearTimeout(renewalTimer);
+    if (!lease || stopped() || needsToken) return;
+    renewalTimer = setTimeout(renewNow, 1000 * Math.max(1, lease * (part + 0.15 * Math.random())));
+  };
+
   const run = async () => {
-    for (;;) {
+    while (!stopped()) {
+      if (needsToken && renew && !refusals) await refresh();
+      if (needsToken) {
+        if (!refusals) change("connecting");
+        await rest(refusals ? 1000 + backoff(refusals, LONGEST_REFUSED - 1000) : backoff(++failures));
+        if (!renew) needsToken = false; // the cookie may be new
+        else if (needsToken && refusals && !(await refresh())) refusals++;
+        continue;
+      }
+      if (stopped()) return;
+      switching = false;
       connection = new AbortController();
       // What failed then may work now. But no stream is given up for that.
       const settled = tabs.follows() || (transport === 1 && state === "connected");
@@ -185,14 +312,17 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
       if (!transport) tabs.leave();
       let leads = true;
       let heard = false;
+      let interrupted = false;
       const began = Date.now();
       try {
         leads = !transport || tabs.lead();
         if (!leads && !(await tabs.follow(connection.signal))) continue;
+        const waits = leads && (!transport || !scoped || (await takeSlot(address, connection.signal)));
         const at = new URL(address);
-        if (!leads || (transport === 2 && state !== "connected")) at.searchParams.set("now", ""); // answered at once
+        if (!waits || (transport === 2 && state !== "connected")) at.searchParams.set("now", ""); // answered at once
         if (position) at.searchParams.set("since", position);
-        const chosen = leads ? transport : 2;
+        if (legacy) at.searchParams.set("legacy", "");
+        const chosen = waits ? transport : 2;
         const alive = watchdog(() => connection.abort(), OPENS[chosen]);
         const listen = (/** @type {Message | Answer} */ message) => {
           heard = true;
@@ -200,13 +330,16 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
           if (!("status" in message)) tabs.received({ since: position, message });
           receive(message);
         };
+        const sent = legacy ? undefined : token;
         let pause;
         try {
-          pause = await TRANSPORTS[chosen](at, connection.signal, listen, (opened) => (socket = opened));
+          pause = await TRANSPORTS[chosen](at, sent, connection.signal, listen, (opened) => (socket = opened));
         } finally {
           alive.stop();
+          interrupted = connection.signal.aborted;
           connection.abort(); // or a stream that cannot be read stays open
         }
+        if (!waits || (first === 2 && !options.transport)) pause ||= PAUSE; // the application's CORS rules may hide the server's
         if (leads && pause) await rest(Number(pause));
         if (chosen === 2) continue; // a poll ends with its answer
         if (first === 1 && heard && Date.now() - began > LASTED) continue;
@@ -214,45 +347,90 @@ export function connect({ url, since = "", renew, rights, user = "", headers, tr
         if (error instanceof Unauthorized) {
           if (error.revoked) tabs.revoke();
           revoked ||= error.revoked;
-          const allowed = await renewed(renew, headers);
-          if (revoked && allowed !== undefined) {
-            revoked = false;
-            const same = rights !== undefined && rights === allowed;
-            if (rights !== undefined && allowed !== null) rights = allowed;
-            if (!same && tell("revoked", undefined)) reload();
-          }
-          if (allowed === null) {
-            change("logged out"); // perhaps the user logs in again in another tab
-            await new Promise((resolve) => (wake = () => resolve(undefined)));
-            continue;
-          }
-          if (failures++ === 0) continue;
+          needsToken = true;
+          answered();
+          if (!renew) logOut();
+          else if (failures++ > 0) (change("connecting"), await rest(backoff(failures)));
         }
       } finally {
         answered();
       }
+      if (switching || needsToken) continue;
       if (transport && leads && tabs.follows()) continue; // another tab has taken over
       change("connecting");
+      // A browser does not say why an attempt has failed. A current server refuses this second one.
+      legacy = Boolean(token) && !legacy && !scoped && !heard && !interrupted;
+      if (legacy) continue;
       // Some networks let no WebSocket through, and some no stream. One that has worked will work again.
       if (!heard && ++failures % 2 === 0 && leads && navigator.onLine) {
         transport = (transport + 1) % TRANSPORTS.length || first;
         fallbackSince = Date.now();
       }
-      await rest(Math.random() * Math.min(LONGEST_PAUSE, 500 * 2 ** failures));
+      await rest(backoff(failures));
     }
   };
 
   // After sleep, or when the network is back: at once. What was connected may be dead without having noticed.
-  addEventListener("online", () => (connection.abort(), wake()));
-  addEventListener("offline", () => connection.abort());
-  addEventListener("pageshow", (event) => event.persisted && (connection.abort(), wake()));
-  document.addEventListener("visibilitychange", () => document.visibilityState === "visible" && (tabs.take(), wake()));
-  addEventListener("pagehide", () => tabs.leave());
+  const whileRunning = { signal: running.signal };
+  const shown = () => document.visibilityState === "visible" && (tabs.take(), wake());
+  addEventListener("online", interrupt, whileRunning);
+  addEventListener("offline", () => connection.abort(), whileRunning);
+  addEventListener("pageshow", (event) => event.persisted && interrupt(), whileRunning);
+  document.addEventListener("visibilitychange", shown, whileRunning);
+  addEventListener("pagehide", () => tabs.leave(), whileRunning);
+  signal?.addEventListener("abort", close);
+  if (signal?.aborted) close();
 
   change("connecting");
   publisher.askAgain();
+  renewAfter(0.6);
   run();
-  return { publish: publisher.publish, forget: publisher.forget };
+  return /** @type {import("./live.js").Live} */ ({
+    publish: (queue, payload, id) => publisher.publish(queue, payload, id),
+    forget: (id) => publisher.forget(id),
+    renew: renewNow,
+    close,
+  });
+}
+
+/** Returns a transport's index in TRANSPORTS. @param {Options["transport"]} name */
+const rank = (name) => (name === "poll" ? 2 : name === "stream" ? 1 : 0);
+
+/** Returns the ms until the next attempt. @param {number} failures */
+const backoff = (failures, longest = LONGEST_PAUSE) => Math.random() * Math.min(longest, 500 * 2 ** failures);
+
+/**
+ * Returns where to connect. A page with a scope uses a path that is missing on servers which would ignore its token.
+ *
+ * @param {string} url @param {URL | Location} base @param {boolean} scoped
+ */
+function serverAddress(url, base, scoped) {
+  const address = new URL(url.startsWith(":") ? `//${base.hostname}${url}` : url, base.href);
+  if (scoped) address.pathname += "scoped";
+  return address.href;
+}
+
+/**
+ * Returns whether a request may stay open until `signal` is aborted. Tabs with different scopes cannot share one, and six
+ * of them would keep every other page of the host from loading.
+ *
+ * @param {string} address @param {AbortSignal} signal
+ */
+async function takeSlot(address, signal) {
+  const { origin } = new URL(address);
+  const [page] = /** @type {PerformanceNavigationTiming[]} */ (performance.getEntriesByType("navigation"));
+  if (origin === location.origin && /^h[23]/.test(page?.nextHopProtocol)) return true;
+  for (let slot = 0; navigator.locks && slot < SLOTS; slot++) {
+    const taken = await new Promise((resolve) => {
+      const hold = (/** @type {Lock | null} */ lock) => {
+        resolve(lock);
+        return lock && !signal.aborted && new Promise((release) => signal.addEventListener("abort", release));
+      };
+      navigator.locks.request(`postroom ${origin} ${slot}`, { ifAvailable: true }, hold).catch(() => resolve(null));
+    });
+    if (taken) return true;
+  }
+  return false;
 }
 
 /** Grows with each entry of the stream. @param {string} position */
@@ -266,7 +444,7 @@ const place = (position) => parseInt(position);
  * For a moment two tabs may lead, or none. That loses no event: each message says what it comes after, so a tab notices
  * that something is missing, and asks the server.
  *
- * @param {string} name the same for all tabs that may share
+ * @param {() => string} name the same for all tabs that may share
  * @param {(received: Received) => boolean} accept false if something is missing before it
  * @param {(state: State) => void} change @param {() => void} yielded another tab has taken over
  */
@@ -307,7 +485,7 @@ function sharing(name, accept, change, yielded) {
     /** Whether this tab leads. If no tab does, this one does from now on. Throws Unauthorized if another tab was told so. */
     lead() {
       if (!channel) {
-        channel = new BroadcastChannel(`postroom ${name}`);
+        channel = new BroadcastChannel(`postroom ${name()}`);
         channel.onmessage = hear;
       }
       if (revoked) throw new Unauthorized(410);
@@ -365,7 +543,7 @@ function sharing(name, accept, change, yielded) {
       if (own) channel?.postMessage(what);
     },
 
-    /** The token was revoked. The next one is for all tabs, so the server would not tell them. */
+    /** The token was revoked. The server cannot tell the tabs that follow this one. */
     revoke() {
       if (!revoked) channel?.postMessage({ revoked: true });
       revoked = false;
@@ -373,20 +551,30 @@ function sharing(name, accept, change, yielded) {
   };
 }
 
+/** The ids of the stored events that an open connection of this page takes care of. @type {Set<string>} */
+const owned = new Set();
+
 /**
- * What this tab has published and is not done yet. Events are sent one after the other, so they keep their order.
+ * What this connection has published and is not done yet.
+ * Events are sent one after the other, so they keep their order.
  *
  * @param {string} user @param {(text: string) => Promise<Answer | undefined>} ask @param {(published: Published) => void} tell
  */
 function publishing(user, ask, tell) {
-  /** @type {Published[]} */
-  let ours = JSON.parse(sessionStorage.getItem(STORED) ?? "[]").filter((/** @type {Published} */ each) => each.user === user);
+  /** @returns {Published[]} */
+  const stored = () =>
+    JSON.parse(sessionStorage.getItem(STORED) ?? "[]").filter((/** @type {Published} */ each) => each.user === user);
+  let ours = stored().filter(({ id }) => !owned.has(id));
+  for (const { id } of ours) owned.add(id);
+  let closed = false;
   let sending = false;
   let goOn = () => {}; // ends the pause before the next attempt
 
-  const save = () => {
+  /** @param {Published[]} dropped */
+  const save = (...dropped) => {
+    const ids = new Set([...ours, ...dropped].map(({ id }) => id));
     try {
-      sessionStorage.setItem(STORED, JSON.stringify(ours));
+      sessionStorage.setItem(STORED, JSON.stringify([...stored().filter(({ id }) => !ids.has(id)), ...ours]));
     } catch {
       console.warn("The browser's storage is full: unsent events are lost if this page is closed or reloaded.");
     }
@@ -395,7 +583,8 @@ function publishing(user, ask, tell) {
   /** @param {Published} published */
   const drop = (published) => {
     ours = ours.filter((each) => each !== published);
-    save();
+    owned.delete(published.id);
+    save(published);
   };
 
   /** @param {Published} published @param {Published["state"]} state */
@@ -414,6 +603,7 @@ function publishing(user, ask, tell) {
       const text = JSON.stringify({ queue, id, payload, ...(state === "forgotten" && { cancel: true }) });
       const answer =
         new Blob([text]).size > LARGEST ? { status: 413, error: `it is larger than ${LARGEST} bytes` } : await ask(text);
+      if (closed) break;
       if (next.state !== state) continue; // its worker was faster than the answer, or it was forgotten meanwhile
       if (state === "forgotten" && answer && [202, ...LASTING].includes(answer.status)) drop(next);
       else if (answer?.status === 202) change(next, "accepted");
@@ -431,8 +621,10 @@ function publishing(user, ask, tell) {
   return {
     /** @param {string} queue @param {unknown} payload @param {string} [id] that of an event that has failed, to try again */
     publish(queue, payload, id = `${user}:${random()}`) {
+      if (closed) throw new Error("this connection is closed: join again to publish");
       if (!user) throw new Error("only users who are logged in can publish");
       ours = ours.filter((each) => each.id !== id);
+      owned.add(id);
       ours.push({ id, queue, payload, user, state: "sending", reason: "" });
       change(ours[ours.length - 1], "sending");
       send();
@@ -462,6 +654,13 @@ function publishing(user, ask, tell) {
     },
 
     goOn: () => goOn(),
+
+    /** Leaves what is not done yet to the user's next connection in this tab. */
+    close() {
+      closed = true;
+      for (const { id } of ours.splice(0)) owned.delete(id);
+      goOn();
+    },
   };
 }
 
@@ -469,29 +668,45 @@ function random() {
   return [...crypto.getRandomValues(new BigUint64Array(2))].map((number) => number.toString(36)).join("-");
 }
 
-/** Loads the page again, but not twice in 30 seconds: the application may not reach the broker at present. */
-function reload() {
+/**
+ * Loads the page again, but not twice in 30 seconds: the application may not reach the broker at present. Returns the timer.
+ *
+ * @param {() => void} due is called before that; the user may still choose to stay
+ */
+function scheduleReload(due) {
   const earliest = Number(sessionStorage.getItem("postroom-live")) + 30_000;
   const at = Math.max(Date.now(), earliest);
   sessionStorage.setItem("postroom-live", String(at));
-  setTimeout(() => location.reload(), at - Date.now());
-}
-
-/** @param {string} address @param {Options["headers"]} headers */
-function askForToken(address, headers) {
-  return fetch(address, { cache: "no-store", redirect: "manual", headers: headers?.() }).catch(() => undefined);
+  return setTimeout(() => {
+    due();
+    history.replaceState(history.state, "", location.href); // drops the form's data if the page has not declared its POST
+    location.reload();
+  }, at - Date.now());
 }
 
 /**
- * The answer with a new token; null if there is none, undefined while the application does not answer.
+ * Returns a new grant, null if the application refuses it, and undefined if the application cannot answer now.
  *
- * @param {string | undefined} address @param {Options["headers"]} headers
+ * @param {URL} address @param {Options["headers"]} ownHeaders @param {boolean} joining the answer must name the live server
+ * @returns {Promise<Options | null | undefined>}
  */
-async function renewed(address, headers) {
-  if (!address) return null;
-  const response = await askForToken(address, headers);
-  if (response === undefined || response.status >= 500) return undefined;
-  return response.ok ? response.text().catch(() => undefined) : null;
+async function askForGrant(address, ownHeaders, joining) {
+  try {
+    const headers = new Headers(await ownHeaders?.());
+    headers.append("Accept", `${GRANT}, */*`);
+    const signal = AbortSignal.timeout(SILENT);
+    const response = await fetch(address, { headers, signal, credentials: "include", cache: "no-store", redirect: "manual" });
+    if (!response.ok) return response.status >= 500 || [408, 429].includes(response.status) ? undefined : null;
+    if (response.headers.get("Content-Type")?.startsWith(GRANT)) return await response.json();
+    // The application's own view, or an earlier release, has set the cookie.
+    const rights = await response.text();
+    if (!joining) return { rights };
+    const grant = { ...JSON.parse(rights), rights, since: response.headers.get("Postroom-Position") };
+    return grant.url ? grant : undefined;
+  } catch (error) {
+    console.warn(`No token for live events came from ${address}. Trying again.`, error);
+    return undefined;
+  }
 }
 
 /** Calls `dead` when `heard` was not called for too long. @param {() => void} dead @param {number} first ms until the first call */
@@ -509,14 +724,15 @@ function watchdog(dead, first = SILENT) {
 /**
  * Each transport ends with its connection.
  *
- * @param {URL} address @param {AbortSignal} signal @param {(message: Message | Answer) => void} receive
+ * @param {URL} address @param {string | undefined} token @param {AbortSignal} signal
+ * @param {(message: Message | Answer) => void} receive
  * @param {(socket: WebSocket) => void} opened
  */
-function overWebSocket(address, signal, receive, opened) {
+function overWebSocket(address, token, signal, receive, opened) {
   const at = new URL(address);
   at.protocol = at.protocol.replace("http", "ws");
   return new Promise((resolve, reject) => {
-    const socket = new WebSocket(at);
+    const socket = new WebSocket(at, token ? ["postroom", token] : []);
     opened(socket);
     signal.addEventListener("abort", () => {
       socket.onclose = socket.onmessage = null; // a dead connection may take a minute to close
@@ -531,9 +747,12 @@ function overWebSocket(address, signal, receive, opened) {
   });
 }
 
-/** @param {URL} address @param {AbortSignal} signal @param {(message: Message) => void} receive */
-async function overStream(address, signal, receive) {
-  const response = await ask(address, signal, "text/event-stream");
+/**
+ * @param {URL} address @param {string | undefined} token @param {AbortSignal} signal
+ * @param {(message: Message) => void} receive
+ */
+async function overStream(address, token, signal, receive) {
+  const response = await ask(address, token, signal, "text/event-stream");
   const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
   const decoder = new TextDecoder();
   let text = "";
@@ -555,37 +774,88 @@ async function overStream(address, signal, receive) {
 /**
  * Returns the ms until the next poll, which a server asks for if it cannot let a request wait.
  *
- * @param {URL} address @param {AbortSignal} signal @param {(message: Message) => void} receive
+ * @param {URL} address @param {string | undefined} token @param {AbortSignal} signal
+ * @param {(message: Message) => void} receive
  */
-async function overPolling(address, signal, receive) {
-  const response = await ask(address, signal, "application/json");
+async function overPolling(address, token, signal, receive) {
+  const response = await ask(address, token, signal, "application/json");
   receive(await response.json());
   return 1000 * Number(response.headers.get("Postroom-Pause"));
 }
 
-/** @param {URL} address @param {AbortSignal} signal @param {string} accept */
-async function ask(address, signal, accept) {
-  const response = await fetch(address, { signal, headers: { Accept: accept }, credentials: "include", cache: "no-store" });
+/** @param {URL} address @param {string | undefined} token @param {AbortSignal} signal @param {string} accept */
+async function ask(address, token, signal, accept) {
+  const headers = { Accept: accept, ...tokenHeader(token) };
+  const response = await fetch(address, { signal, headers, credentials: "include", cache: "no-store" });
   if (response.status === 401 || response.status === 410) throw new Unauthorized(response.status);
   if (!response.ok) throw new Error(`the live server answered ${response.status}`);
   return response;
 }
 
-/** Publishes an event where there is no WebSocket. @param {URL} address @param {string} body @returns {Promise<Answer | undefined>} */
-async function post(address, body) {
-  const options = { method: "POST", body, credentials: "include", signal: AbortSignal.timeout(UNANSWERED) };
+/** @param {string | undefined} token @returns {Record<string, string>} */
+const tokenHeader = (token) => (token ? { "Postroom-Token": token } : {});
+
+/**
+ * Publishes an event where there is no WebSocket.
+ *
+ * @param {string} address @param {string | undefined} token @param {string} body @returns {Promise<Answer | undefined>}
+ */
+async function post(address, token, body) {
+  const headers = tokenHeader(token);
+  const options = { method: "POST", body, headers, credentials: "include", signal: AbortSignal.timeout(UNANSWERED) };
   const response = await fetch(address, /** @type {RequestInit} */ (options)).catch(() => undefined);
   return response && { status: response.status, error: (await response.json().catch(() => ({}))).error };
 }
 
-const page = document.getElementById("postroom-live");
-const since = document.querySelector("script[data-postroom-live]")?.getAttribute("data-postroom-live");
-if (page || since !== undefined) {
-  // When all scripts of the page are there to listen.
-  const start = async () => {
-    const live = page ? connect(JSON.parse(page.textContent ?? "")) : await join({ since: since ?? "" });
-    Object.assign(globalThis, { live });
+/** Returns the element that connects the page. Turbo keeps those of earlier pages if they are in the head. */
+const currentTag = () => /** @type {HTMLElement | undefined} */ ([...document.querySelectorAll(TAG)].at(-1));
+
+/** @param {HTMLElement | undefined} tag @returns {Options} */
+function optionsOf(tag) {
+  if (!tag) return {};
+  const { postroomLive: since, scope, method } = tag.dataset;
+  return since === undefined ? JSON.parse(tag.textContent ?? "") : { since, method, scope: JSON.parse(scope || "{}") };
+}
+
+/** Connects the page's tag, and starts again from its position whenever htmx, Turbo or the like bring another page. */
+function followTag() {
+  /** @type {HTMLElement | undefined} */
+  let tag;
+  let content = "{}";
+  let page = new AbortController();
+
+  const update = () => {
+    const found = currentTag();
+    const options = optionsOf(found);
+    if (found === tag && JSON.stringify(options) === content) return;
+    [tag, content] = [found, JSON.stringify(options)];
+    page.abort();
+    const { signal } = (page = new AbortController());
+    const expose = (/** @type {unknown} */ live) => signal.aborted || Object.assign(globalThis, { live });
+    expose(undefined);
+    if (options.url) expose(connect({ ...options, signal }));
+    else if (tag) join({ ...options, signal }).then(expose, (error) => signal.aborted || reportError(error));
   };
-  if (document.readyState === "complete") start();
-  else document.addEventListener("DOMContentLoaded", start);
+
+  /** @param {Node} node */
+  const hasTag = (node) => node instanceof Element && (node.matches(TAG) || node.querySelector(TAG));
+  /** @param {MutationRecord} record */
+  const concernsTag = ({ target, addedNodes }) => tag?.contains(target) || [...addedNodes].some(hasTag);
+  const attributeFilter = ["data-postroom-live", "data-scope"]; // morphing changes the element in place
+  new MutationObserver((records) => {
+    if (tag?.isConnected === false || records.some(concernsTag)) update();
+  }).observe(document, { subtree: true, childList: true, characterData: true, attributeFilter });
+  update();
+}
+
+// After a deploy, a navigation can load this module a second time under another name.
+const FOLLOWED = Symbol.for("postroom.live");
+if (globalThis.document && !(FOLLOWED in document)) {
+  Object.assign(document, { [FOLLOWED]: true });
+  // Waits until all scripts of the page are there to listen. A dynamic import may come after DOMContentLoaded.
+  new Promise((resolve) => {
+    if (document.readyState === "complete") resolve(undefined);
+    document.addEventListener("DOMContentLoaded", resolve);
+    addEventListener("load", resolve);
+  }).then(followTag);
 }

@@ -1,0 +1,100 @@
+"""A grant is what one page or component may receive and publish. Django and mounted applications issue it alike."""
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import Struct
+
+from postroom.errors import PostroomError
+from postroom.extend import settings
+
+from .page import rights
+from .token import COOKIE, LIFETIME, binding_cookie, issue
+
+LEASE: Final = 300.0
+"""Seconds for which a page's token is valid. The application checks the login at each renewal, so this is the longest
+time by which the token can outlive its login."""
+
+MEDIA_TYPE: Final = "application/vnd.postroom.grant+json"
+"""live.js asks for a grant with this type. Scripts of release 92c4fb24 and earlier get only the rights."""
+
+MAX_SCOPE_LENGTH: Final = 1000
+
+Scope = dict[str, str]
+"""What a page says about itself, such as its room. The browser can change it."""
+
+
+class Grant(Struct, frozen=True):
+    """``since`` is the time before the user's rights were read, and ``login_lasts`` the seconds for which the login
+    is valid from then on at most. The other fields are as for ``token.issue``."""
+
+    secret: str
+    user: str
+    audiences: list[str]
+    queues: list[str]
+    since: float
+    session: str = ""
+    login_lasts: float = LIFETIME
+
+    def __repr__(self) -> str:
+        return f"<Grant for user {self.user!r}>"  # without the secret
+
+    @property
+    def rights(self) -> str:
+        return rights(self.user, self.audiences, self.queues)
+
+    def options(self, bound: bool = True) -> dict[str, object]:
+        """Returns the options for live.js. A ``bound`` token is valid only together with one of ``cookies``."""
+        lease = min(LEASE, self.login_lasts)
+        return {"user": self.user, "rights": self.rights, "token": self._token(lease, bound), "lease": lease}
+
+    def cookies(self, shared: bool = True) -> dict[str, str]:
+        """Returns the HttpOnly cookies to set. ``shared`` includes the token for the whole browser, which is used by
+        clients that send none of their own, and by live servers of release 92c4fb24 and earlier."""
+        name, value = binding_cookie(self.secret, self.user, self.session)
+        cookies = {COOKIE: self._token(min(LIFETIME, self.login_lasts), bound=False)} if shared else {}
+        return {**cookies, name: value}
+
+    def _token(self, lifetime: float, bound: bool) -> str:
+        return issue(self.secret, self.user, self.audiences, lifetime, self.since, self.queues, self.session, bound)
+
+
+def cookie_path(url: str) -> str:
+    """Returns the path in a live server's address."""
+    return "/" + url.rpartition("//")[2].partition("/")[2]
+
+
+def from_another_host(method: str, origin: str, host: str) -> bool:
+    """Returns whether an allowed page on another host asks for a token. Browsers may withhold cookies from it, so its
+    token cannot be bound to one. A script on our own origin cannot pretend this: its GET has no Origin header."""
+    allowed = method == "GET" and origin in settings().live_origins
+    return allowed and urlsplit(origin).hostname != urlsplit(f"//{host}").hostname
+
+
+def parse_scope(text: str) -> Scope:
+    """Returns the scope in this JSON, which may be empty. Raises PostroomError."""
+    if len(text) > MAX_SCOPE_LENGTH:
+        raise PostroomError(f"the scope of a live page has more than {MAX_SCOPE_LENGTH:,} characters: use ids in it")
+    try:
+        return msgspec.json.decode(text or "{}", type=Scope)
+    except msgspec.DecodeError as error:
+        raise PostroomError(f"the scope of a live page must be a JSON object of strings: {error}") from None
+
+
+def with_scope(audiences: Callable[..., Any], scope: Scope) -> Callable[[Any], Any]:
+    """Returns the application's function as a function of its first argument. It is given ``scope`` if it requires a
+    second argument, or has a further parameter of that name."""
+    try:
+        further = list(inspect.signature(audiences).parameters.values())[1:]
+    except ValueError:  # some built-in functions have no signature
+        return audiences
+    for each in further:
+        if each.default is each.empty and each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
+            return lambda first: audiences(first, scope)
+        if each.name == "scope":
+            return partial(audiences, scope=scope)
+    return audiences
