@@ -110,6 +110,35 @@ def test_two_browsers_talk_and_one_shows_what_it_missed_while_offline(chat: Run,
     assert mistakes == []
 
 
+def test_two_rooms_are_open_in_two_tabs(chat: Run, browser: Browser) -> None:
+    grace = sign_in(browser, chat.url, "grace@example.com")
+    dana = sign_in(browser, chat.url, "demo@example.com").context
+    dana.add_init_script("""window.typedIn = new Set();
+      document.addEventListener("live:event", ({ detail }) =>
+        detail.type === "typing" && typedIn.add(detail.channel));
+    """)
+    tabs = {}
+    for room in ("red", "blue"):
+        grace.click("text=New channel")
+        grace.fill("[name=name]", room)
+        grace.click("main button")
+        grace.wait_for_url(f"**/{room}/")
+        tabs[room] = dana.new_page()
+        tabs[room].goto(grace.url)
+    dana.set_offline(True)  # Both tabs connect again, after the blue page has set its cookies.
+    expect(tabs["red"].locator(".offline")).to_be_visible()
+    dana.set_offline(False)
+    for room, tab in tabs.items():
+        grace.goto(tab.url)
+        say(grace, f"hello {room}")
+        expect(tab.locator(".message")).to_have_text([f"hello {room}"])
+        tab.wait_for_function("() => typedIn.size", polling=50)
+    for tab in tabs.values():
+        assert tab.evaluate("[...typedIn].join()") == tab.get_attribute(".log", "data-channel")
+    dana.close()
+    grace.context.close()
+
+
 def test_a_backlog_drains_and_all_of_one_error_are_requeued(chat: Run, browser: Browser) -> None:
     (file,) = chat.tmp.glob("chat-*/queues.db")
     broker = connect(f"sqlite:///{file}")

@@ -31,7 +31,7 @@ const on = {
     }
   },
   typing(event) {
-    if (event.channel !== channel || String(event.user) === me) return;
+    if (String(event.user) === me) return;
     clearTimeout(typing.get(event.user)?.timer);
     typing.set(event.user, { name: event.name, timer: setTimeout(stopTyping, 5000, event.user) });
     showTyping();

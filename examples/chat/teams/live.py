@@ -12,11 +12,17 @@ from teams.models import Channel, Membership, Message, Team
 from teams.queues import Written, message_sender
 
 
-def audiences(request: HttpRequest) -> list[str]:
-    """A user hears of everything in the user's teams, and of what the user reads in another tab."""
+def audiences(request: HttpRequest, scope: dict[str, str]) -> list[str]:
+    """Every page hears of the messages in the user's teams, and of what the user reads in another tab. Only a
+    channel's own page hears who is typing there. The scope comes from the browser, so the channel is checked."""
     if not request.user.is_authenticated:
         return []
-    return [f"user:{request.user.pk}", *(f"team:{team}" for team in request.user.teams.values_list("pk", flat=True))]
+    teams = list(request.user.teams.values_list("pk", flat=True))
+    names = [f"user:{request.user.pk}", *(f"team:{team}" for team in teams)]
+    channel = scope.get("channel", "")
+    if channel.isdecimal() and Channel.objects.filter(pk=channel, team__in=teams).exists():
+        names.append(f"channel:{int(channel)}")
+    return names
 
 
 def queues(request: HttpRequest) -> list[Queue[Written]]:
@@ -64,4 +70,4 @@ def read(channel: Channel, user: User) -> None:
 
 def typing(channel: Channel, user: User) -> None:
     event = {"type": "typing", "channel": channel.pk, "user": user.pk, "name": user.name}
-    send_event(event, to=f"team:{channel.team_id}", key=f"typing:{channel.pk}:{user.pk}")
+    send_event(event, to=f"channel:{channel.pk}", key=f"typing:{channel.pk}:{user.pk}")
