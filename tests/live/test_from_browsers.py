@@ -3,7 +3,7 @@
 import asyncio
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -340,6 +340,25 @@ def test_of_an_async_worker_too(notes: Queue[Note], postroom: Room, told: Any) -
     postroom.drain()
     eventually(told)
     assert told() == [("7:a", "done", "")]
+
+
+def test_the_outcome_of_an_async_worker_is_sent_inside_the_transaction(notes: Queue[Note], postroom: Room) -> None:
+    outcomes: list[int] = []
+
+    @contextmanager
+    def inside() -> Iterator[None]:
+        outcomes.append(len(postroom.outcomes()))
+        yield
+        outcomes.append(len(postroom.outcomes()))
+
+    @assign_queue(notes)
+    async def read(note: Note) -> None:
+        await asyncio.sleep(0)
+
+    tell_publishers(inside)
+    queue_json_publish(notes, Note("hello"), event_id="7:a", headers={PUBLISHER: "7"})
+    postroom.drain()
+    eventually(lambda: outcomes == [0, 1])
 
 
 def test_a_worker_does_not_run_again_because_its_user_cannot_be_told(

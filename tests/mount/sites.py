@@ -38,7 +38,7 @@ def page() -> str:
 
 def mounted(app: Any, user: Any) -> Any:
     mount_dashboard(app, "/queues", user=user)
-    audiences = lambda user: ["all", f"user:{user.id}"]  # noqa: E731
+    audiences = lambda user, scope: [scope.get("room", "all"), f"user:{user.id}"]  # noqa: E731
     return mount_live(app, "/live", user=user, audiences=audiences, queues=lambda _: NOTES, secret=SECRET)
 
 

@@ -114,6 +114,19 @@ def test_a_page_receives_and_publishes_also_after_a_revocation(site: Site, brows
         assert not sockets
 
 
+def test_a_page_follows_the_scope_of_its_tag(site: Site, browser: Browser) -> None:
+    with browser.new_context() as context:
+        context.set_default_timeout(PATIENCE * 1000)
+        context.add_cookies([{"name": "who", "value": "root", "url": site.url}])
+        page = context.new_page()
+        page.goto(site.url)
+        page.evaluate("""document.querySelector("[data-postroom-live]").dataset.scope = '{"room": "red"}'""")
+        for room in ("all", "red"):
+            off_the_loop(send_event, f"to {room} {site.kind}", to=room)
+        page.wait_for_function("kind => seen.event.includes(`to red ${kind}`)", arg=site.kind, polling=50)
+        assert f"to all {site.kind}" not in page.evaluate("seen.event")
+
+
 def test_a_stream_ends_with_its_browser_and_does_not_hold_up_uvicorn(stage: Stage) -> None:
     site = Site(stage, "uvicorn")
     with site.client("staff") as client:
