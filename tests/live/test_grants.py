@@ -270,6 +270,8 @@ def test_pages_outlast_the_upgrade_of_their_live_server(ada: Visitor, release: P
     (port,) = free_ports(1)
     ada.do("server", port)
     settings = {"PYTHONPATH": str(release), "POSTROOM_BROKER": ada.site.broker, "POSTROOM_LIVE_SECRET": SECRET}
+    (release / "shop.py").touch()
+    settings["POSTROOM_APP"] = "shop"
     with serving(port, "-m", "postroom", "live", "--listen", str(port), cwd=release.parent, **settings):
         red, lobby = ada.open("red", "states.length"), ada.open()
         ada.do("send", "red")
