@@ -157,6 +157,7 @@ def _others_do_not_get_them(page: Page, site: Site, services: PushServices) -> N
     _sign_out(page)
     _sign_in(page, "bob")
     _button_says(page, "off")
+    page.wait_for_function("!localStorage.subscribed")
     services.received.clear()
     site.run("from site_.notify import greet; greet('ada'); greet('bob')")
     _sign_out(page)
@@ -190,9 +191,12 @@ def _shows(page: Page, content: dict[str, Any], deliver: Any) -> None:
         return sorted(page.evaluate(SHOWN))
 
     tag = content["tag"]
-    newer = content | {"title": "Newer", "sent": content["sent"] + 1}
+    newer = content | {"title": "Newer", "sent": content["sent"] + 1, "badge": 3, "data": {"thread": "7"}}
+    worker.evaluate("() => { navigator.setAppBadge = async (count) => { self.badge = count; }; }")
     assert shown_after(content) == [["Hello", "It works.", tag]]
     assert shown_after(newer) == [["Newer", "It works.", tag]]
+    assert worker.evaluate("async () => (await registration.getNotifications())[0].data.data") == {"thread": "7"}
+    assert worker.evaluate("self.badge") == 3
     others = [["Hello", "It works.", f"other-{number}"] for number in range(9)]
     at_once = shown_after(content, *(content | {"tag": other[2]} for other in others))
     assert at_once == [*others, ["Newer", "It works.", tag]], "an old one that comes late replaces nothing"

@@ -60,12 +60,12 @@ class APNs:
         body = json.dumps(payload(push), ensure_ascii=False).encode()
         fixed = {"apns-topic": self._topic, **headers(push, lifetime)}
         token = self._current_token()
-        answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body)
+        answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body, device.pk)
         if answer.json.get("reason") == "ExpiredProviderToken":
             if token == self._token:  # else another request has renewed it
                 self._signed = 0.0
             token = self._current_token()
-            answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body)
+            answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body, device.pk)
         if answer.status == 410 or answer.json.get("reason") == "BadDeviceToken":
             since = answer.json.get("timestamp")  # in milliseconds
             raise Gone(time.time() if since is None else since / 1000, str(answer))
@@ -102,4 +102,6 @@ def payload(push: DevicePush) -> dict[str, Any]:
     shown = push.notification
     if shown is None:
         return {"aps": {"content-available": 1}, "withdraw": push.id}
-    return {"aps": {"alert": {"title": shown.title, "body": shown.body}, "sound": "default"}, "url": shown.url}
+    badge = {} if shown.badge is None else {"badge": shown.badge}
+    aps = {"alert": {"title": shown.title, "body": shown.body}, "sound": "default", **badge}
+    return {**shown.data, "aps": aps, "url": shown.url}

@@ -1,4 +1,4 @@
-from django.contrib.auth.signals import user_logged_out
+from django.contrib.auth.signals import user_logged_in, user_logged_out
 
 from postroom.processors import config
 
@@ -9,7 +9,8 @@ class PushConfig(config.ProcessorConfig):
     verbose_name = "Push"
 
     def ready(self) -> None:
-        from .devices import unregister_on_logout
+        from .logins import unregister_on_login, unregister_on_logout
 
         super().ready()
         user_logged_out.connect(unregister_on_logout, dispatch_uid="postroom.push")
+        user_logged_in.connect(unregister_on_login, dispatch_uid="postroom.push")

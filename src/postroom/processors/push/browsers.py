@@ -18,7 +18,7 @@ from .client import Client
 from .devices import check_endpoint
 from .models import Device
 from .queues import DevicePush
-from .signing import authorization, public_key, public_key_bytes
+from .signing import authorization, public_key_bytes
 
 
 class Browsers:
@@ -33,8 +33,13 @@ class Browsers:
         assert push.notification is not None
         shown = push.notification
         content = {"title": shown.title, "body": shown.body, "url": shown.url, "tag": shown.tag, "sent": push.sent}
+        if shown.badge is not None:
+            content["badge"] = shown.badge
+        if shown.data:
+            content["data"] = shown.data
         started = time.time()
-        if device.server_key != public_key():
+        signature = authorization(device.address, device.server_key)
+        if signature is None:
             raise Gone(started, "our key has changed since the browser has subscribed")
         try:
             check_endpoint(device.address)  # again, because the setting may have changed
@@ -43,14 +48,14 @@ class Browsers:
         except ValueError as error:  # an unknown push service, or invalid keys
             raise Gone(started, str(error)) from error
         headers = {
-            "Authorization": authorization(device.address),
+            "Authorization": signature,
             "Content-Encoding": "aes128gcm",
             "Content-Type": "application/octet-stream",
             "TTL": str(lifetime),
             "Topic": push.id,
             "Urgency": "high",
         }
-        answer = await self._client.post(device.address, headers, body)
+        answer = await self._client.post(device.address, headers, body, device.pk)
         if answer.status in (404, 410):
             raise Gone(started, str(answer))
         service = urlsplit(device.address).netloc

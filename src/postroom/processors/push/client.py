@@ -7,6 +7,7 @@ import asyncio
 import logging
 import random
 import time
+from collections import defaultdict
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
@@ -17,6 +18,7 @@ import httpcore2
 from postroom import Retry
 
 from .answers import Later, Response
+from .breaker import Breaker
 
 # At DEBUG it logs request paths, which contain the devices' secrets.
 logging.getLogger("hpack").setLevel(logging.INFO)
@@ -27,16 +29,10 @@ UNREACHABLE_PAUSE = 30.0
 """Seconds for which requests to an unreachable service are paused. Otherwise each batch would wait for it."""
 RATE_LIMIT_STATUSES = (429, 406)
 """The status codes for too many requests. Microsoft uses 406."""
-RATE_LIMIT_PAUSE = 60.0
-"""Seconds for which requests are paused after such a status, unless the service sends Retry-After."""
-SERVER_ERROR_PAUSE, APPLE_SERVER_ERROR_PAUSE = 10.0, 900.0
-"""Seconds for which requests are paused after a 5xx status, unless the service sends Retry-After."""
-APPLE_TOKEN_PAUSE = 1200.0
-"""Seconds for which requests are paused after Apple reports that provider tokens were renewed too often."""
-MAX_PAUSE = 86_400.0
-"""The longest pause in seconds, whatever the service asks for."""
-MAX_PAUSE_WAIT = 2.0
-"""If a pause ends within this many seconds, a request waits for its end instead of failing."""
+RATE_LIMIT_DELAY = 60.0
+"""Seconds after which a notification is retried after such a status, unless the service sends Retry-After."""
+MAX_DELAY = 86_400.0
+"""The longest delay of a retry in seconds, whatever the service asks for."""
 KEEPALIVE_EXPIRY = 1800.0
 """Seconds that an idle connection stays open. Apple asks for long-lived connections."""
 
@@ -50,10 +46,8 @@ class Client:
     def __init__(self) -> None:
         self._pool = _new_pool()
         self._has_failed_connections = False
-        self.pauses: dict[str, float] = {}
-        """The time until which each service is paused, in seconds since the epoch. The keys are the last 32
-        characters of the hosts, because the database column is that long."""
-        self._failing: set[str] = set()  # services that are paused only because of a 5xx status
+        self.breakers: defaultdict[str, Breaker] = defaultdict(Breaker)
+        """The circuit breaker of each service. A key has at most 32 characters, as its database column does."""
         self._unreachable_until: dict[str, float] = {}  # pauses of hosts that this machine cannot reach
 
     async def close(self) -> None:
@@ -68,42 +62,42 @@ class Client:
             await self._pool.aclose()
             self._pool = _new_pool()
 
-    async def post(self, url: str, headers: dict[str, str], body: bytes) -> Response:
-        """Sends a POST request, and returns the response unless it is a rate limit or a server error.
+    async def post(
+        self, url: str, headers: dict[str, str], body: bytes, device: int | None, service: str = ""
+    ) -> Response:
+        """Sends a POST request, and returns the response unless it is a rate limit or a server error. ``device`` is
+        the primary key of the device that the request concerns, if any. ``service`` defaults to the host.
 
         Raises Retry after a rate limit, or after a 5xx status with Retry-After. Raises Later after other 5xx
-        statuses, or if the service is unreachable. These failures usually pause the service. While more than
-        ``MAX_PAUSE_WAIT`` seconds of a pause are left, this raises Later and sends nothing."""
+        statuses, or if the service is unreachable or paused."""
         host = urlsplit(url).netloc
-        service = host[-32:]
-        while (left := max(self.pauses.get(service, 0.0), self._unreachable_until.get(host, 0.0)) - time.time()) > 0:
-            if left > MAX_PAUSE_WAIT:
-                raise Later(f"{host} was busy or away a moment ago")
-            await asyncio.sleep(left)
-        self.pauses.pop(service, None)
-        self._failing.discard(service)
-        try:
-            answer = await self._request(url, headers, body)
-        except _DISCONNECT_ERRORS as error:
-            raise Later(f"{host} closed the connection: {error}") from error
-        except _UNREACHABLE_ERRORS as error:
-            self._unreachable_until[host] = time.time() + UNREACHABLE_PAUSE
-            raise Later(f"{host} cannot be reached: {type(error).__name__} {error}".strip()) from error
-        is_rate_limited = answer.status in RATE_LIMIT_STATUSES
-        if not is_rate_limited and answer.status < 500:
-            if service in self._failing:  # the service works: the 5xx concerned another notification
-                self._failing.remove(service)
-                self.pauses.pop(service, None)
-            return answer
-        retry_after = _retry_after(answer.headers.get("retry-after", ""))
-        wait = _default_pause(host, answer) if retry_after is None else retry_after
-        if not is_rate_limited and retry_after is None and service not in self.pauses:
-            self._failing.add(service)
-        if wait and not (is_rate_limited and _is_device_rate_limit(answer)):
-            self.pauses[service] = max(self.pauses.get(service, 0.0), time.time() + min(wait, MAX_PAUSE))
-        if after := wait if is_rate_limited else retry_after:
+        breaker = self.breakers[service or host[-32:]]
+        async with breaker.admit(host, device):
+            if self._unreachable_until.get(host, 0.0) > time.time():
+                raise Later(f"{host} could not be reached a moment ago")
+            try:
+                answer = await self._request(url, headers, body)
+            except _DISCONNECT_ERRORS as error:
+                raise Later(f"{host} closed the connection: {error}") from error
+            except _CONNECT_ERRORS as error:
+                self._unreachable_until[host] = time.time() + UNREACHABLE_PAUSE
+                raise Later(f"{host} cannot be reached: {type(error).__name__} {error}".strip()) from error
+            except _TIMEOUT_ERRORS as error:
+                breaker.record_failure(device, UNREACHABLE_PAUSE)
+                raise Later(f"{host} did not answer in time: {type(error).__name__}") from error
+            is_rate_limited = answer.status in RATE_LIMIT_STATUSES
+            if not is_rate_limited and answer.status < 500:
+                breaker.record_success(device)
+                return answer
+            after = _retry_after(answer.headers.get("retry-after", ""))
+            reason = answer.json.get("reason")
+            if reason != "TooManyRequests":  # that is Apple's limit for one device
+                breaker.record_failure(None if reason == "TooManyProviderTokenUpdates" else device, after)
+        if after is None and is_rate_limited:
+            after = RATE_LIMIT_DELAY
+        if after:
             # The jitter spreads the retries of many devices.
-            raise Retry(f"{host} answered {answer}", after=min(after, MAX_PAUSE) * random.uniform(1, 1.2))
+            raise Retry(f"{host} answered {answer}", after=min(after, MAX_DELAY) * random.uniform(1, 1.2))
         raise Later(f"{host} answered {answer}")
 
     async def _request(self, url: str, headers: dict[str, str], body: bytes, is_first: bool = True) -> Response:
@@ -113,7 +107,7 @@ class Client:
                 response = await self._pool.request(
                     "POST", url, headers=list(headers.items()), content=body, extensions={"timeout": TIMEOUTS}
                 )
-        except (*_DISCONNECT_ERRORS, *_UNREACHABLE_ERRORS) as error:
+        except (*_DISCONNECT_ERRORS, *_CONNECT_ERRORS, *_TIMEOUT_ERRORS) as error:
             self._has_failed_connections = True
             if is_first and isinstance(error, _DISCONNECT_ERRORS):  # services close connections that were idle
                 return await self._request(url, headers, body, is_first=False)
@@ -123,7 +117,8 @@ class Client:
 
 
 _DISCONNECT_ERRORS = (httpcore2.ReadError, httpcore2.WriteError, httpcore2.ProtocolError)
-_UNREACHABLE_ERRORS = (httpcore2.ConnectError, httpcore2.ProxyError, httpcore2.TimeoutException, TimeoutError)
+_CONNECT_ERRORS = (httpcore2.ConnectError, httpcore2.ConnectTimeout, httpcore2.ProxyError)
+_TIMEOUT_ERRORS = (httpcore2.TimeoutException, TimeoutError)
 
 
 def _new_pool() -> httpcore2.AsyncConnectionPool:
@@ -140,21 +135,6 @@ def _proxy() -> httpcore2.Proxy | None:
     parts = urlsplit(given)
     auth = (parts.username, parts.password or "") if parts.username else None
     return httpcore2.Proxy(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}", auth=auth)
-
-
-def _default_pause(host: str, answer: Response) -> float:
-    """Returns the seconds to pause after an error response without Retry-After, as the service's documentation
-    recommends."""
-    if answer.json.get("reason") == "TooManyProviderTokenUpdates":
-        return APPLE_TOKEN_PAUSE
-    if answer.status in RATE_LIMIT_STATUSES:
-        return RATE_LIMIT_PAUSE
-    return APPLE_SERVER_ERROR_PAUSE if host.endswith(".push.apple.com") else SERVER_ERROR_PAUSE
-
-
-def _is_device_rate_limit(answer: Response) -> bool:
-    """Returns whether a rate limit applies only to this device, and not to all our requests."""
-    return answer.json.get("reason") == "TooManyRequests" or b"device" in answer.body.lower()
 
 
 def _retry_after(value: str) -> float | None:

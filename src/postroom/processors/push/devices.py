@@ -1,6 +1,7 @@
 """Registers users' devices, and decides which of them may receive notifications."""
 
 import hashlib
+import logging
 import re
 import time
 from collections.abc import Iterable, Mapping
@@ -10,12 +11,12 @@ from urllib.parse import urlsplit
 from django.conf import settings
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
-from django.http import HttpRequest
 from django.utils.crypto import constant_time_compare
 
 from postroom.processors.users import find_users, id_of
 
-from .models import Device, Kind, SwitchedOff
+from .logins import ended_logins
+from .models import Device, Kind, Login, SwitchedOff
 
 MAX_DEVICES = 20
 """Devices per user. The most recently registered ones are kept."""
@@ -29,8 +30,7 @@ DEFAULT_BROWSER_SERVICES = (
 )
 """The hosts of the browsers' push services. A name that begins with a dot matches all its subdomains."""
 
-SESSION_KEY = "postroom_push"
-"""The session key under which a registered browser's address digest is stored."""
+log = logging.getLogger("postroom")
 
 
 def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
@@ -50,6 +50,7 @@ def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
     name = id_of(user)
     session = auth_hash(find_users([name]).get(name))
     _register(user, Kind.BROWSER, endpoint, auth, public_key=public_key, server_key=server_key(), session=session)
+    Login.objects.filter(digest=address_digest(endpoint)).delete()
 
 
 def register_apns(user: Any, token: str, *, sandbox: bool = False) -> None:
@@ -109,17 +110,28 @@ def check_endpoint(endpoint: str) -> None:
 def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:
     """Returns those of the devices with these primary keys that may receive notifications now, keyed by primary key.
 
-    It leaves out the devices of users who are inactive or have disabled notifications, and browsers that registered
-    before their user's password was changed."""
+    It leaves out the devices of users who are inactive or have disabled notifications, and browsers whose login
+    has ended."""
     devices = Device.objects.in_bulk(list(keys))
     owners = {device.user for device in devices.values()}
     off = set(SwitchedOff.objects.filter(user__in=owners).values_list("user", flat=True))
     users = find_users(owners - off)
+    ended = ended_logins(device.digest for device in devices.values() if device.kind == Kind.BROWSER)
 
     def is_deliverable(device: Device) -> bool:
         user = users.get(device.user)
-        is_signed_in = device.kind != Kind.BROWSER or device.session == auth_hash(user)
-        return device.user not in off and is_signed_in and (user is None or user.is_active)
+        if device.user in off:
+            return False
+        if user is not None and not user.is_active:
+            reason = "the user is inactive"
+        elif device.kind == Kind.BROWSER and not _is_auth_hash_valid(user, device.session):
+            reason = "the password or SECRET_KEY has changed since it registered"
+        elif device.digest in ended:
+            reason = "its session has ended"
+        else:
+            return True
+        log.info("a device of user %s (%s) is skipped: %s", device.user, device.kind, reason)
+        return False
 
     return {key: device for key, device in devices.items() if is_deliverable(device)}
 
@@ -134,12 +146,9 @@ def address_digest(address: str) -> str:
     return hashlib.sha256(address.encode()).hexdigest()
 
 
-def unregister_on_logout(sender: object, request: HttpRequest | None, user: Any, **_: object) -> None:
-    """Unregisters the browser in which a user signs out. It receives Django's signal ``user_logged_out``."""
-    session = getattr(request, "session", None)
-    digest = (session or {}).get(SESSION_KEY)
-    if digest and user is not None:
-        Device.objects.filter(user=id_of(user), digest=digest).delete()
+def _is_auth_hash_valid(user: Any | None, stored: str) -> bool:
+    """Returns whether the hash is that of the user's password, under SECRET_KEY or one of its fallbacks."""
+    return stored == auth_hash(user) or (user is not None and stored in user.get_session_auth_fallback_hash())
 
 
 def _register(user: Any, kind: Kind, address: str, auth: str = "", **keys: str) -> None:

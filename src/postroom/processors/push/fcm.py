@@ -49,11 +49,11 @@ class FCM:
         body = json.dumps({"message": build_message(device.address, push, lifetime)}).encode()
         started = time.time()
         token = await self._current_token()
-        answer = await self._post(token, body)
+        answer = await self._post(device, token, body)
         if answer.status == 401 and b"THIRD_PARTY_AUTH_ERROR" not in answer.body:  # that error concerns the APNs key
             if token == self._token:  # else another request has renewed it
                 self._expires = 0.0
-            answer = await self._post(await self._current_token(), body)
+            answer = await self._post(device, await self._current_token(), body)
         if answer.status == 200:
             return
         error = answer.json.get("error", {})
@@ -65,9 +65,10 @@ class FCM:
             raise Bury(f"FCM answered {answer}")
         raise Refused(f"FCM answered {answer}: check that PUSH_FCM_ACCOUNT is of the app's Firebase project")
 
-    async def _post(self, token: str, body: bytes) -> Response:
+    async def _post(self, device: Device, token: str, body: bytes) -> Response:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-        return await self._client.post(self._url, headers, body)
+        # Chrome's push service has the same host, but fails and limits requests independently.
+        return await self._client.post(self._url, headers, body, device.pk, service="firebase")
 
     async def _current_token(self) -> str:
         """Returns the OAuth access token, after renewing it if it has expired."""
@@ -85,7 +86,7 @@ class FCM:
             "assertion": encode_jwt(claims, self._key),
         }
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        answer = await self._client.post(self._token_url, headers, urlencode(form).encode())
+        answer = await self._client.post(self._token_url, headers, urlencode(form).encode(), device=None)
         if answer.status != 200:
             raise Refused(f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}")
         granted = answer.json
@@ -103,15 +104,16 @@ def build_message(address: str, push: DevicePush, lifetime: int) -> dict[str, An
         # Google reserves high priority for messages that the user sees at once.
         android = {"priority": "normal", "ttl": f"{lifetime}s"}
         return {**target, "data": {"withdraw": push.id}, "android": android, "apns": apple}
+    badge = {} if shown.badge is None else {"notification_count": shown.badge}
     return {
         **target,
         "notification": {"title": shown.title, "body": shown.body},
-        "data": {"url": shown.url},
+        "data": {**shown.data, "url": shown.url},
         "android": {
             "priority": "high",
             "ttl": f"{lifetime}s",
             "collapse_key": push.id,
-            "notification": {"tag": push.id},
+            "notification": {"tag": push.id, **badge},
         },
         "apns": apple,
     }

@@ -7,7 +7,7 @@ from django.conf import settings
 
 from postroom.processors.users import id_of
 
-from .models import Device, SwitchedOff, Withdrawn
+from .models import Device, InFlight, Login, SwitchedOff, Withdrawn
 
 NOTIFICATION_TTL = 86400.0
 """Seconds after which an undelivered notification is dropped, by the worker and by the push services."""
@@ -18,15 +18,17 @@ DEFAULT_DEVICE_RETENTION = 90 * 86400.0
 
 def forget(user: Any) -> None:
     """Deletes all push data of a user (or user id). Notifications that are still queued then find no device."""
-    for model in (Device, SwitchedOff, Withdrawn):
+    for model in (Device, Login, SwitchedOff, Withdrawn):
         model._default_manager.filter(user=id_of(user)).delete()
 
 
 def delete_old() -> None:
-    """Deletes devices that have not registered for PUSH_KEEP_DEVICES seconds, and old withdrawals. The worker calls
+    """Deletes devices that have not registered for PUSH_KEEP_DEVICES seconds, and outdated records. The worker calls
     it each hour."""
     now = time.time()
     Device.objects.filter(
         registered__lt=now - float(getattr(settings, "PUSH_KEEP_DEVICES", DEFAULT_DEVICE_RETENTION))
     ).delete()
     Withdrawn.objects.filter(at__lt=now - NOTIFICATION_TTL).delete()
+    Login.objects.exclude(digest__in=Device.objects.values("digest")).delete()
+    InFlight.objects.filter(expires__lt=now).delete()

@@ -30,11 +30,37 @@ class Device(models.Model):
         db_table = "push_device"
 
 
+class Login(models.Model):
+    """The login in which a browser was registered. It has no foreign key, because processes of an earlier release
+    delete devices without knowing this table."""
+
+    digest = models.CharField(max_length=64, primary_key=True)  # that of the Device
+    user = models.CharField(max_length=64, db_index=True)
+    session = models.CharField(max_length=128, blank=True, db_index=True)  # a secret: see ``logins._reference``
+    expires = models.FloatField()
+
+    class Meta:
+        db_table = "push_login"
+
+
+class InFlight(models.Model):
+    """A notification with a tag that a worker is sending to a device right now."""
+
+    batch = models.UUIDField(db_index=True)
+    device = models.BigIntegerField()
+    identity = models.CharField(max_length=32)
+    sent = models.FloatField()
+    expires = models.FloatField()
+
+    class Meta:
+        db_table = "push_in_flight"
+
+
 class Withdrawn(models.Model):
-    """A notification that a user has read elsewhere. Its copies that are still queued are not sent.
+    """A notification that was withdrawn or replaced at the time ``at``. Older copies in the queue are not sent.
 
     A row with an empty ``user`` instead records that the push service ``identity`` is paused until ``at``, so that
-    all workers share ``Client.pauses``."""
+    all workers share the pause."""
 
     user = models.CharField(max_length=64, db_index=True)
     identity = models.CharField(max_length=32, db_index=True)

@@ -1,10 +1,12 @@
 """Sends and withdraws notifications."""
 
 import hashlib
+import json
 import re
 import secrets
+import time
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from django.conf import settings
@@ -17,11 +19,18 @@ from .queues import Notification, Push, pushes
 
 __all__ = ["Notification", "push", "withdraw"]
 
-# Lengths are in characters. Even at four bytes each, the total fits into the 4 KB that all push services allow.
+# Lengths are in characters.
 MAX_TITLE_LENGTH = 100
 MAX_BODY_LENGTH = 500
 MAX_TAG_LENGTH = 100
 MAX_URL_BYTES = 1000
+MAX_DATA_BYTES = 2000
+MAX_BADGE = 2**31 - 1
+MAX_NOTIFICATION_BYTES = 3900
+"""The size of a notification as JSON. The rest of the services' 4096 bytes is for their envelopes and encryption."""
+
+RESERVED_DATA_KEYS = re.compile(r"|url|withdraw|aps|from|notification|message_type|collapse_key|(google|gcm).*")
+"""The keys that Postroom, Apple or Google use themselves, and the empty key."""
 
 MAX_USERS_PER_EVENT = 1000
 
@@ -31,7 +40,11 @@ def push(users: Any, notification: Notification) -> None:
 
     The title is truncated to 100 characters and the body to 500. If the setting PUSH_HIDE_CONTENT is a text, such as
     "New message", devices show only that text. Inside a transaction, the notification is sent only if it commits.
-    Raises ValueError if the URL or the tag is too long, and what ``queue_json_publish`` raises."""
+    The body is truncated further if the data needs its room.
+
+    Raises ValueError if the URL, the tag or the data is too long, or if the badge or the data is invalid, and what
+    ``queue_json_publish`` raises."""
+    _check_badge_and_data(notification)
     if len(notification.url.encode()) > MAX_URL_BYTES or len(notification.tag) > MAX_TAG_LENGTH:
         raise ValueError(f"url can have {MAX_URL_BYTES} bytes, and tag {MAX_TAG_LENGTH} characters")
     hidden = getattr(settings, "PUSH_HIDE_CONTENT", None)
@@ -40,25 +53,54 @@ def push(users: Any, notification: Notification) -> None:
     shown = replace(
         notification, title=_truncate(title, MAX_TITLE_LENGTH), body=_truncate(body, MAX_BODY_LENGTH), tag=tag
     )
-    _publish(users, _notification_id(tag), shown)
+    _publish(users, _notification_id(tag), _fit(shown), has_tag=bool(notification.tag))
 
 
 def withdraw(users: Any, tag: str) -> None:
     """Withdraws the notification with this tag from the users' devices, for example because it was read elsewhere.
 
-    Devices that have not received it yet will not get it, and apps are told to remove it. Browsers are not told,
-    because they must display every push. There only an open page can remove it: see ``close`` in ``push.js``."""
+    Copies that still wait in Postroom are not sent, but one that a push service holds for an offline device still
+    arrives. Apps are asked to remove it. Browsers are not, because they must display every push. There only an open
+    page can remove it: see ``close`` in ``push.js``."""
     _publish(users, _notification_id(tag), None)
 
 
-def _publish(users: Any, identity: str, notification: Notification | None) -> None:
+def _check_badge_and_data(notification: Notification) -> None:
+    """Raises ValueError if a push service would reject the badge or the data."""
+    badge = notification.badge
+    if badge is not None and (type(badge) is not int or not 0 <= badge <= MAX_BADGE):
+        raise ValueError(f"badge must be None or an integer from 0 to {MAX_BADGE}, not {badge!r}")
+    for key, value in notification.data.items():
+        if not all(isinstance(each, str) for each in (key, value)):
+            raise ValueError(f"the keys and values of data must be strings: convert the entry {key!r}")
+        if RESERVED_DATA_KEYS.fullmatch(key):
+            raise ValueError(f"the key {key!r} of data is reserved: choose another name")
+    if (size := _json_size(notification.data)) > MAX_DATA_BYTES:
+        raise ValueError(f"data has {size} bytes as JSON, but can have {MAX_DATA_BYTES}: send an id instead")
+
+
+def _fit(shown: Notification) -> Notification:
+    """Truncates the body until every push service accepts the size. Raises ValueError if the data leaves no room."""
+    while (excess := _json_size(asdict(shown)) - MAX_NOTIFICATION_BYTES) > 0 and len(shown.body) > 1:
+        length = len(shown.body) - max(1, excess // 4)  # a character has up to four bytes
+        shown = replace(shown, body=_truncate(shown.body, max(1, length)))
+    if excess > 0 and shown.data:
+        raise ValueError(f"the notification is {excess} bytes too large: shorten its url, tag or data")
+    return shown
+
+
+def _json_size(value: object) -> int:
+    return len(json.dumps(value, ensure_ascii=False).encode())
+
+
+def _publish(users: Any, identity: str, notification: Notification | None, has_tag: bool = True) -> None:
     """Publishes the notification, or its withdrawal if it is None, for one user or several, in groups of
     ``MAX_USERS_PER_EVENT``."""
     # ``request.user`` is a lazy object, which passes for an Iterable.
     several = isinstance(users, Iterable) and not isinstance(users, str) and not hasattr(users, "pk")
     names = [id_of(user) for user in (users if several else [users])]
     groups = [names[start : start + MAX_USERS_PER_EVENT] for start in range(0, len(names), MAX_USERS_PER_EVENT)]
-    queue_json_publish_many(pushes, [Push(group, identity, notification) for group in groups])
+    queue_json_publish_many(pushes, [Push(group, identity, notification, has_tag, time.time()) for group in groups])
 
 
 def _notification_id(tag: str) -> str:

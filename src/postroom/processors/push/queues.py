@@ -1,6 +1,6 @@
 """The queues of push notifications, and their payloads."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from postroom import Queue
 
@@ -10,22 +10,32 @@ class Notification:
     """What a device displays. ``url`` is opened on a click, and is a path or a full URL of your own site.
 
     A later notification with the same ``tag`` replaces this one on the device. One without a tag is never
-    replaced."""
+    replaced.
+
+    ``badge`` is the number on the app's icon, which None leaves as it is. ``data`` is passed to the app, and is not
+    displayed."""
 
     title: str
     body: str = ""
     url: str = ""
     tag: str = ""
+    badge: int | None = None
+    data: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
 class Push:
     """A notification for all devices of these users. A device displays only one notification per ``id``. If
-    ``notification`` is None, the notification with this id is withdrawn."""
+    ``notification`` is None, the notification with this id is withdrawn.
+
+    ``has_tag`` is false if the id is random, so that nothing can replace the notification. ``sent`` orders those of
+    one tag, independently of how precisely the broker keeps times. Events of earlier releases have neither."""
 
     users: list[str]
     id: str
     notification: Notification | None
+    has_tag: bool = True
+    sent: float | None = None
 
 
 @dataclass(frozen=True)
@@ -38,6 +48,7 @@ class DevicePush:
     id: str
     sent: float
     notification: Notification | None
+    has_tag: bool = True
 
 
 pushes = Queue("push", Push)

@@ -3,6 +3,7 @@ browsers subscribe to."""
 
 import json
 import time
+from collections.abc import Iterator
 from email.utils import parseaddr
 from functools import cache, lru_cache
 from typing import Any
@@ -53,13 +54,17 @@ HALF_DAY = 12 * 3600
 
 def public_key() -> str:
     """Returns the VAPID public key, which browsers subscribe to, in base64url."""
-    return urlsafe_base64_encode(public_key_bytes(_decode_private_key(_private_key())))
+    return _public_key_of(next(_private_keys()))
 
 
-def authorization(endpoint: str) -> str:
-    """Returns the Authorization header for a Web Push request to this endpoint."""
+def authorization(endpoint: str, server_key: str) -> str | None:
+    """Returns the Authorization header for a Web Push request to an endpoint that has subscribed to the public key
+    ``server_key``. Returns None if the settings no longer have its private key."""
+    key = next((each for each in _private_keys() if _public_key_of(each) == server_key), None)
+    if key is None:
+        return None
     contact = getattr(settings, "PUSH_CONTACT", None) or f"mailto:{parseaddr(settings.DEFAULT_FROM_EMAIL)[1]}"
-    return _vapid_header(urlsplit(endpoint).netloc, contact, _private_key(), int(time.time()) // HALF_DAY)
+    return _vapid_header(urlsplit(endpoint).netloc, contact, key, int(time.time()) // HALF_DAY)
 
 
 def public_key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -72,20 +77,24 @@ def _vapid_header(host: str, contact: str, key: str, half_day: int) -> str:
     """Returns the VAPID Authorization header, which is cached for the 12-hour period number ``half_day``. The token
     expires 11 hours after that period, because services accept at most 24 hours."""
     claims = {"aud": f"https://{host}", "exp": (half_day + 2) * HALF_DAY - 3600, "sub": contact}
-    return f"vapid t={encode_jwt(claims, _decode_private_key(key))}, k={public_key()}"
+    return f"vapid t={encode_jwt(claims, _decode_private_key(key))}, k={_public_key_of(key)}"
 
 
-def _private_key() -> str:
-    """Returns the VAPID private key in base64url. It is PUSH_VAPID_KEY, or else derived from SECRET_KEY, so that no
-    setup is needed."""
-    given = getattr(settings, "PUSH_VAPID_KEY", None)
-    if given:
-        return str(given)
-    number = int.from_bytes(salted_hmac("postroom.processors.push", "", algorithm="sha512").digest())
-    return urlsafe_base64_encode((number % (P256_ORDER - 1) + 1).to_bytes(32))
+def _private_keys() -> Iterator[str]:
+    """Yields the VAPID private keys in base64url, beginning with the one for new subscriptions: PUSH_VAPID_KEY if it
+    is set, and then keys derived from SECRET_KEY and its fallbacks, so that no setup is needed."""
+    if given := getattr(settings, "PUSH_VAPID_KEY", None):
+        yield str(given)
+    for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS):
+        number = int.from_bytes(salted_hmac("postroom.processors.push", "", secret, algorithm="sha512").digest())
+        yield urlsafe_base64_encode((number % (P256_ORDER - 1) + 1).to_bytes(32))
 
 
-@lru_cache(maxsize=2)
+def _public_key_of(key: str) -> str:
+    return urlsafe_base64_encode(public_key_bytes(_decode_private_key(key)))
+
+
+@lru_cache(maxsize=16)
 def _decode_private_key(key: str) -> ec.EllipticCurvePrivateKey:
     """Returns the P-256 private key that this base64url text encodes."""
     return ec.derive_private_key(int.from_bytes(urlsafe_base64_decode(key)), ec.SECP256R1())

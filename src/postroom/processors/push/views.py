@@ -9,6 +9,7 @@ from pathlib import Path
 
 from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import PermissionDenied
+from django.db import transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.middleware.csrf import get_token
 from django.urls import get_script_prefix
@@ -16,7 +17,8 @@ from django.views.decorators.http import conditional_page, require_http_methods,
 
 from postroom.processors.users import id_of
 
-from .devices import SESSION_KEY, address_digest, auth_hash, register_browser, unregister
+from .devices import address_digest, auth_hash, register_browser, unregister
+from .logins import SESSION_KEY, bind, needs_binding
 from .models import Device
 
 REGISTRATION_RENEWAL_INTERVAL = 86400.0
@@ -44,7 +46,7 @@ def browser(request: HttpRequest) -> HttpResponse:
             "key": public_key(),
             "token": get_token(request),
             "registered": SESSION_KEY in request.session,
-            "renew": not registered.exists(),
+            "renew": not registered.exists() or needs_binding(request),
         }
         return JsonResponse(known, headers={"Cache-Control": "no-store"})
     try:
@@ -54,8 +56,9 @@ def browser(request: HttpRequest) -> HttpResponse:
             unregister(request.user, endpoint)
             request.session.pop(SESSION_KEY, None)
         else:
-            register_browser(request.user, subscription)
-            request.session[SESSION_KEY] = address_digest(endpoint)
+            with transaction.atomic():
+                register_browser(request.user, subscription)
+                bind(request, address_digest(endpoint))
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         return HttpResponse(f"{type(error).__name__}: {error}", status=400, content_type="text/plain")
     return HttpResponse(status=204)

@@ -12,6 +12,7 @@ from postroom import (
     BatchWorker,
     Drop,
     Event,
+    Retry,
     assign_queue,
     current_event,
     current_events,
@@ -20,9 +21,11 @@ from postroom import (
 from postroom.processors.hourly import hourly
 
 from .answers import Gone
+from .breaker import MAX_PROBE_INTERVAL
 from .devices import deliverable_devices
 from .keep import NOTIFICATION_TTL, delete_old
 from .models import Device, Kind, Withdrawn
+from .ordering import BADGE, BATCH_TIMEOUT, in_order, supersede
 from .queues import DevicePush, Push, device_pushes, pushes
 
 if TYPE_CHECKING:
@@ -34,20 +37,24 @@ log = logging.getLogger("postroom")
 @assign_queue(pushes, timeout=60, once=True)
 def find_devices(event: Push) -> None:
     """Fans a push out into one event per device, so that a retry for one device sends nothing twice to the others. A
-    withdrawal is also recorded, and is not sent to browsers."""
-    sent = current_event().published
+    withdrawal is not sent to browsers. It also records what the push supersedes."""
+    sent = event.sent or current_event().published
     devices = Device.objects.filter(user__in=event.users)
+    owners = devices.values_list("user", flat=True)  # nothing is stored about users who were forgotten meanwhile
+    if event.has_tag:
+        supersede(set(owners), event.id, sent)
+    if event.notification is not None and event.notification.badge is not None:
+        supersede(set(owners), BADGE, sent)
     if event.notification is None:
-        owners = set(devices.values_list("user", flat=True))  # stores nothing about users forgotten meanwhile
-        Withdrawn.objects.bulk_create(Withdrawn(user=user, identity=event.id, at=sent) for user in owners)
         devices = devices.exclude(kind=Kind.BROWSER)
     keys = devices.values_list("pk", "user")
     queue_json_publish_many(
-        device_pushes, [DevicePush(key, user, event.id, sent, event.notification) for key, user in keys]
+        device_pushes,
+        [DevicePush(key, user, event.id, sent, event.notification, event.has_tag) for key, user in keys],
     )
 
 
-@assign_queue(device_pushes, batch_size=100, batch_seconds=0.02, timeout=120)
+@assign_queue(device_pushes, batch_size=100, batch_seconds=0.02, timeout=BATCH_TIMEOUT)
 class PushWorker(BatchWorker[DevicePush]):
     """Sends to up to 100 devices concurrently."""
 
@@ -84,33 +91,38 @@ class PushWorker(BatchWorker[DevicePush]):
             self._services = _create_services()
         now = time.time()
         devices = deliverable_devices(event.device for event in events)  # checked now: events can wait for a day
-        rows = Withdrawn.objects.filter(identity__in={event.id for event in events}).order_by("at")
-        withdrawn = {(user, identity): at for user, identity, at in rows.values_list("user", "identity", "at")}
         outcomes: dict[str, Exception | None] = {}
-        todo = {}
+        deliverable, lifetimes = {}, {}
         for meta, event in zip(metas, events, strict=True):
-            left = int(event.sent + NOTIFICATION_TTL - now)
+            lifetimes[meta.id] = left = int(event.sent + NOTIFICATION_TTL - now)
             outcomes[meta.id] = None if left > 0 else Drop("it is older than a day")
             device = devices.get(event.device)
-            if left <= 0 or device is None or device.user != event.user:  # it may have a new owner
-                continue
-            if event.sent >= withdrawn.get((event.user, event.id), 0.0):
-                todo[meta.id] = (device, event, left)
-        pauses = self._services.client.pauses
-        rows = Withdrawn.objects.filter(user="", at__gt=now).order_by("at")
-        shared = dict(rows.values_list("identity", "at"))
-        pauses.update({host: max(until, pauses.get(host, 0.0)) for host, until in shared.items()})
-        errors = self._loop.run(self._services.send_all(todo.values()))
+            if left > 0 and device is not None and device.user == event.user:  # it may have a new owner
+                deliverable[meta.id] = event
+        breakers = self._services.client.breakers
+        # Earlier releases stored longer pauses, after a single error.
+        rows = Withdrawn.objects.filter(user="", at__range=(now, time.time() + MAX_PROBE_INTERVAL))
+        shared = dict(rows.order_by("at").values_list("identity", "at"))
+        for service, until in shared.items():
+            breakers[service].pause(until)
         gone = []
-        for (key, (device, _, _)), error in zip(todo.items(), errors, strict=True):
-            if isinstance(error, Gone):
-                log.info("a device of user %s (%s) is deleted: %s", device.user, device.kind, error)
-                gone.append((device.pk, error.since))
-            else:
-                outcomes[key] = error
-        self._outcomes = outcomes  # before anything else can fail
-        fresh = [(host, until) for host, until in pauses.items() if until > max(now, shared.get(host, 0.0))]
-        Withdrawn.objects.bulk_create(Withdrawn(user="", identity=host, at=until) for host, until in fresh)
+        with in_order(deliverable) as (ready, waiting):
+            for key in waiting:
+                outcomes[key] = Retry("an older notification with this tag is being sent to the device", after=1)
+            todo = [(devices[event.device], event, lifetimes[key]) for key, event in ready.items()]
+            errors = self._loop.run(self._services.send_all(todo))
+            for key, (device, _, _), error in zip(ready, todo, errors, strict=True):
+                if isinstance(error, Gone):
+                    log.info("a device of user %s (%s) is deleted: %s", device.user, device.kind, error)
+                    gone.append((device.pk, error.since))
+                else:
+                    outcomes[key] = error
+            self._outcomes = outcomes  # before anything else can fail
+        Withdrawn.objects.bulk_create(
+            Withdrawn(user="", identity=service, at=breaker.paused_until)
+            for service, breaker in breakers.items()
+            if breaker.paused_until > shared.get(service, now)
+        )
         for pk, since in gone:
             Device.objects.filter(pk=pk, registered__lte=since).delete()
 

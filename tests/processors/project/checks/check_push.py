@@ -1,35 +1,44 @@
 """Notifications through the queues ``push`` and ``push_devices``, to services that behave as the real ones."""
 
+import asyncio
 import json
 import logging
 import os
+import random
 import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
-from django.contrib.auth import HASH_SESSION_KEY
+from django.contrib.auth import HASH_SESSION_KEY, login
 from django.contrib.auth.models import User
 from django.core.exceptions import PermissionDenied
+from django.core.management import call_command
 from django.db import transaction
-from django.test import Client
+from django.test import Client, RequestFactory
+from django.utils import timezone
 from django.utils.functional import SimpleLazyObject
 from django.utils.http import urlsafe_base64_decode as decode
 from django.utils.http import urlsafe_base64_encode as encode
 
+from postroom import queue_json_publish
 from postroom.processors import forget
-from postroom.processors.push import client, devices
+from postroom.processors.push import breaker, client, devices
 from postroom.processors.push.answers import Later
 from postroom.processors.push.browsers import encrypt
 from postroom.processors.push.devices import register_apns, register_browser, register_fcm
-from postroom.processors.push.models import Device, SwitchedOff, Withdrawn
+from postroom.processors.push.models import Device, InFlight, Login, SwitchedOff, Withdrawn
 from postroom.processors.push.notifications import Notification, push, withdraw
-from postroom.processors.push.queues import device_pushes
+from postroom.processors.push.ordering import in_order
+from postroom.processors.push.queues import DevicePush, device_pushes
+from postroom.processors.push.services import Services
 from postroom.testing import faults
 from testbed.push_services import APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply, Request
 
@@ -106,12 +115,8 @@ def test_many_devices_take_few_connections(services: PushServices, postroom: Any
     assert len({each.id for each in services.received}) == 1
 
 
-def test_a_failing_device_does_not_concern_the_others(
-    ada: str, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failing_device_does_not_concern_the_others(ada: str, services: PushServices, postroom: Any) -> None:
     """The first answers are errors of all kinds. Everybody gets it in the end, and only once."""
-    monkeypatch.setattr(client, "SERVER_ERROR_PAUSE", 0.0)  # retries come at once here
-    monkeypatch.setattr(client, "APPLE_SERVER_ERROR_PAUSE", 0.0)
     wrong = {
         IPHONE: [Reply(429, {"reason": "TooManyRequests"}, {"retry-after": "120"}), Reply(503)],
         ANDROID: [Reply(500, {"error": {"status": "INTERNAL"}})],
@@ -153,50 +158,127 @@ def test_a_service_that_wants_a_pause_gets_it(
     assert len(asked) <= 100
 
 
+@pytest.fixture
+def advance(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Returns a function that moves the clock forward by some seconds."""
+    steps: list[float] = []
+    real_time, real_now = time.time, timezone.now
+    monkeypatch.setattr(time, "time", lambda: real_time() + sum(steps))
+    monkeypatch.setattr(timezone, "now", lambda: real_now() + timedelta(seconds=sum(steps)))
+    return steps.append
+
+
 @pytest.mark.parametrize(
-    ("reply", "pause"),
+    ("reply", "evidence"),
     [
-        (Reply(500, {"reason": "InternalServerError"}), 900),
-        (Reply(429, {"reason": "TooManyProviderTokenUpdates"}), 1200),
-        (Reply(503, {"reason": "ServiceUnavailable"}, {"retry-after": "2000"}), 2000),
+        (Reply(500, {"reason": "InternalServerError"}), 5),
+        (Reply(429, {"reason": "TooManyProviderTokenUpdates"}), 1),
+        (Reply(503, {"reason": "ServiceUnavailable"}, {"retry-after": "2000"}), 5),
     ],
 )
-def test_all_workers_leave_a_busy_service_alone(
-    reply: Reply, pause: float, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(device_pushes, "max_attempts", 2)
-    asked = []
-
-    def fault(request: Request) -> Reply:
-        asked.append(request)
-        return reply
-
-    services.fault = fault
-    register_apns("ada", IPHONE)
-    register_apns("bob", "c3" * 32)
-    push("ada", Notification("Hello"))
+def test_all_workers_leave_a_busy_service_alone(reply, evidence, services, postroom, monkeypatch, advance):
+    monkeypatch.setattr(device_pushes, "max_attempts", 1)
+    monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
+    services.fault = lambda request: reply
+    for number in range(6):
+        register_apns(number, f"{number:064x}")
+    push(range(evidence), Notification("Hello"))
     postroom.drain(raises=False)
-    assert Withdrawn.objects.get(user="").at == pytest.approx(time.time() + pause, abs=60)
-    push("bob", Notification("Hello"))  # another worker, as each drain has its own
-    assert postroom.drain(raises=False).buried == 1
-    assert len(asked) == 1
+    services.fault = lambda request: None
+    push(5, Notification("During the pause"))  # another worker, as each drain has its own
+    postroom.drain(raises=False)
+    advance(60)
+    push(5, Notification("After it"))
+    postroom.drain()
+    assert [each.title for each in services.received] == ["After it"]
 
 
-def test_a_project_with_too_many_messages_waits_a_minute_and_a_device_alone(
-    services: PushServices, postroom: Any
-) -> None:
-    """Google limits both."""
-    register_fcm("ada", ANDROID)
-    for message, pauses in (("Device message rate exceeded", 0), ("Message rate exceeded", 1)):
-        exceeded = [Reply(429, {"error": {"message": message, "details": [{"errorCode": "QUOTA_EXCEEDED"}]}})]
-        services.fault = lambda request, left=exceeded: (
-            left.pop() if request.path.startswith("/v1/") and left else None
-        )
-        push("ada", Notification("Hello"))
-        drained = postroom.drain(raises=False)
-        assert drained.retried >= 1
-        assert Withdrawn.objects.filter(user="").count() == pauses
-    assert Withdrawn.objects.get(user="").at == pytest.approx(time.time() + 60, abs=30)
+def test_a_paused_service_is_probed(services, monkeypatch, advance):
+    monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
+    for number in range(20):
+        register_apns(number, f"{number:064x}")
+    todo = [(each, DevicePush(each.pk, each.user, "id", 0, Notification("Hi")), 60) for each in Device.objects.all()]
+    broken, healthy = todo[:5], todo[5:]
+    errors = [Reply(500)] * 100
+    sender = Services()
+    with asyncio.Runner() as loop:
+
+        def requests(batch, is_failing):
+            before = len(services.received) - len(errors)
+            services.fault = lambda request: errors.pop() if is_failing else None
+            loop.run(sender.send_all(batch))
+            return len(services.received) - len(errors) - before
+
+        assert requests(broken, True) == 5
+        assert requests(healthy, True) == 0
+        advance(60)
+        assert requests(healthy, True) == 1
+        advance(60)
+        assert requests(healthy, False) == 15
+        assert requests(broken, True) == 5
+        assert requests(healthy, False) == 15, "devices that keep failing do not pause the service again"
+        loop.run(sender.client.close())
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_each_device_ends_with_the_newest_whatever_another_answers(seed, services, postroom):
+    """Ada's devices fail at random, and her retries wait while more is sent. Bob's must get everything at once."""
+    draw = random.Random(seed)
+    for user, token in (("ada", IPHONE), ("bob", TEST_IPHONE)):
+        register_apns(user, token)
+        register_fcm(user, f"installation-{user}")
+        register_browser(user, services.subscription(user))
+    errors = [Reply(500), Reply(502), Reply(429), Reply(503, headers={"retry-after": "900"}), None]
+    replies = {address: draw.choices(errors, k=10) for address in (IPHONE, "installation-ada", BROWSER)}
+    services.fault = lambda request: left.pop() if (left := replies.get(request.address)) else None
+    newest = {}
+
+    def assert_newest(user):
+        for device in Device.objects.filter(user=user):
+            got = [each for each in services.received if each.address == device.address]
+            assert sorted({each.id: each.title for each in got}.values()) == sorted(newest.values())
+            if device.kind == "browser":
+                badges = [each.content["badge"] for each in got if "badge" in each.content]
+                assert badges[-1] == max(map(int, newest.values()))
+
+    for number in range(10):
+        tag = draw.choice("abc")
+        newest[tag] = str(number)
+        push(["ada", "bob"], Notification(str(number), tag=tag, badge=number))
+        if draw.random() < 0.6:
+            with suppress(Later):
+                postroom.drain()
+            assert not Withdrawn.objects.filter(user="").exists()
+            assert_newest("bob")
+    assert postroom.drain(raises=False).buried == 0
+    assert_newest("ada")
+    assert_newest("bob")
+    assert not InFlight.objects.exists()
+    assert Withdrawn.objects.count() == 2 * (len(newest) + 1)
+
+
+@pytest.mark.databases("sqlite", "postgres")
+def test_a_newer_notification_waits_for_an_older_one_in_flight(db, advance):
+    def batch(sent, *keys):
+        return {str(key): DevicePush(key, "ada", "id", sent, Notification("Hello")) for key in keys}
+
+    with in_order(batch(1, 7)):
+        with in_order(batch(2, 7, 8)) as (ready, waiting):
+            assert (list(ready), waiting) == (["8"], ["7"])
+        advance(121)  # the first worker was killed
+        with in_order(batch(2, 7)) as (ready, waiting):
+            assert (list(ready), waiting) == (["7"], [])
+
+
+def test_events_of_earlier_releases_are_sent(ada, services, postroom):
+    shown = {"title": "Hello", "body": "", "url": "", "tag": "a"}
+    queue_json_publish("push", {"users": [ada], "id": "a", "notification": shown})
+    key = Device.objects.get(address=BROWSER).pk
+    queue_json_publish(
+        "push_devices", {"device": key, "user": ada, "id": "b", "sent": time.time(), "notification": shown}
+    )
+    postroom.drain()
+    assert Counter(each.id for each in services.received) == {"a": 5, "b": 1}
 
 
 def test_a_service_that_wants_no_pause_gets_none(services: PushServices, postroom: Any) -> None:
@@ -392,10 +474,33 @@ def test_long_texts_are_cut(ada: str, services: PushServices, postroom: Any) -> 
         push(ada, Notification("Hello", url=url + "x"))
 
 
+@pytest.mark.parametrize("badge", [0, 2**31 - 1])
+def test_badge_and_data_fit_every_service(badge, ada, services, postroom):
+    data = {"thread": "é" * 993}
+    push(ada, Notification("💌" * 100, '💌"' * 250, url="/" * 1000, tag="💌" * 100, badge=badge, data=data))
+    assert postroom.drain().done == 6
+    contents = {each.address: each.content for each in services.received}
+    apple, android, browser = contents[IPHONE], contents[ANDROID], contents[BROWSER]
+    assert (
+        apple["aps"]["badge"] == android["android"]["notification"]["notification_count"] == browser["badge"] == badge
+    )
+    assert apple["thread"] == android["data"]["thread"] == browser["data"]["thread"] == data["thread"]
+    assert browser["body"].endswith("…")
+
+
+def test_an_invalid_badge_or_data_is_refused(db, postroom):
+    wrong: list[dict[str, Any]] = [{"badge": badge} for badge in (-1, True, "3", 2**31)]
+    wrong += [{"data": data} for data in ({"id": 1}, {"aps": ""}, {"google.x": ""}, {"id": "é" * 1000})]
+    for fields in [*wrong, {"url": '"' * 1000, "data": {"id": "x" * 1900}}]:
+        with pytest.raises(ValueError, match=r"badge|data"):
+            push("ada", Notification("Hello", **fields))
+    assert not postroom.published("push")
+
+
 def test_tags(ada: str, services: PushServices, postroom: Any) -> None:
     for tag in ("channel:3", "channel:3", "", ""):
         push(ada, Notification("Hello", tag=tag))
-    postroom.drain()
+        postroom.drain()
     ids = [each.id for each in services.received if each.address == IPHONE]
     assert len(ids) == 4
     assert len(set(ids)) == 3
@@ -418,6 +523,7 @@ def test_what_was_read_is_not_sent_any_more(ada: str, services: PushServices, po
     """For example after a push service was away."""
     push([ada, "bob"], Notification("Old", tag="channel:3"))
     withdraw(ada, "channel:3")
+    postroom.drain()
     push(ada, Notification("New", tag="channel:3"))
     postroom.drain()
     assert Counter(each.title for each in services.received) == {"New": 5, "": 4}
@@ -660,6 +766,80 @@ def test_a_browser_that_stays_signed_in_registers_again_after_a_new_password(ser
     session = browser.session
     session[HASH_SESSION_KEY] = user.get_session_auth_hash()  # as Django's view does where the password was changed
     session.save()
+    assert browser.get("/push/").json()["renew"] is True
+
+
+@pytest.fixture(params=["db", "cached_db", "cache", "cache shared", "file", "signed_cookies"])
+def subscribed(request, services, settings, tmp_path):
+    """Returns a user and the browser in which they have subscribed, for each session engine."""
+    engine, _, shared = request.param.partition(" ")
+    settings.SESSION_ENGINE = f"django.contrib.sessions.backends.{engine}"
+    settings.SESSION_FILE_PATH = str(tmp_path.parent)  # Django remembers the first one
+    settings.SESSION_COOKIE_AGE = 3600
+    if shared:
+        settings.CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}}
+        call_command("createcachetable")
+        request.getfixturevalue("monkeypatch").setattr("django.core.cache.backends.db.tz_now", lambda: timezone.now())
+    user, browser = User.objects.create(username="ada"), Client()
+    browser.force_login(user)
+    browser.post("/push/", services.subscription("ada"), content_type="application/json")
+    assert browser.get("/push/").json()["renew"] is False
+    return user, browser
+
+
+def _is_notified(user, services, postroom):
+    services.received.clear()
+    push(user, Notification("Hello"))
+    postroom.drain()
+    return bool(services.received)
+
+
+@pytest.mark.parametrize("ending", ["sign-out", "expiry", "new password", "deactivation", "another user"])
+def test_a_subscription_ends_with_its_login(ending, subscribed, services, postroom, advance):
+    user, browser = subscribed
+
+    def sign_in(who):
+        factory = RequestFactory()
+        factory.cookies = browser.cookies
+        request = factory.post("/")
+        request.session = browser.session
+        login(request, who)
+
+    sign_in(user)
+    assert _is_notified(user, services, postroom)
+    if ending == "sign-out":
+        browser.logout()
+    elif ending == "expiry":
+        advance(3602)
+    elif ending == "new password":
+        User.objects.update(password="new")
+    elif ending == "deactivation":
+        User.objects.update(is_active=False)
+    else:
+        sign_in(User.objects.create(username="bob"))
+    assert not _is_notified(user, services, postroom)
+
+
+def test_a_subscription_survives_new_keys(subscribed, services, postroom, settings):
+    user, browser = subscribed
+    key = browser.get("/push/").json()["key"]
+    services.fault = lambda request: None if request.headers["authorization"].endswith(key) else Reply(403)
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "another", [settings.SECRET_KEY]
+    assert _is_notified(user, services, postroom)
+    settings.PUSH_VAPID_KEY = encode(b"v" * 32)
+    assert _is_notified(user, services, postroom)
+    known = browser.get("/push/").json()
+    assert known["renew"] is True
+    key = known["key"]
+    browser.post("/push/", services.subscription("ada"), content_type="application/json")
+    settings.SECRET_KEY_FALLBACKS = []
+    assert _is_notified(user, services, postroom)
+
+
+def test_a_browser_of_an_earlier_release_is_notified_and_registers_again(subscribed, services, postroom):
+    user, browser = subscribed
+    Login.objects.all().delete()
+    assert _is_notified(user, services, postroom)
     assert browser.get("/push/").json()["renew"] is True
 
 

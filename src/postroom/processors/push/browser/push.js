@@ -92,7 +92,10 @@ async function renew() {
   if (!supported || Notification.permission !== "granted" || !localStorage.getItem(OWNER)) return;
   const server = await ask();
   const current = await subscription();
-  if (server.user === localStorage.getItem(OWNER) && (server.renew || !current || !isFor(current, server.key))) {
+  if (server.user !== localStorage.getItem(OWNER)) {
+    // If the previous user's session cookie was gone, the server cannot know that this is the same browser.
+    await current?.unsubscribe();
+  } else if (server.renew || !current || !isFor(current, server.key)) {
     await register(server);
   }
 }

@@ -14,10 +14,10 @@ self.addEventListener("push", (event) => {
 
 // A notification replaces an older one with the same tag. If it comes twice, or after a newer one, nothing changes.
 // Browsers want us to show something in any case, so we show the one that is there again, silently.
-async function show({ title, body, url, tag, sent }) {
+async function show({ title, body, url, tag, sent, badge, data }) {
   const [before] = await self.registration.getNotifications({ tag });
   const isOld = before !== undefined && before.data.sent >= sent;
-  const shown = isOld ? before : { title, body, data: { url, sent } };
+  const shown = isOld ? before : { title, body, data: { url, sent, data } };
   await self.registration.showNotification(shown.title, {
     body: shown.body,
     data: shown.data,
@@ -25,6 +25,7 @@ async function show({ title, body, url, tag, sent }) {
     timestamp: shown.data.sent * 1000,
     renotify: before !== undefined && !isOld,
   });
+  if (badge !== undefined && !isOld) await self.navigator.setAppBadge?.(badge);
 }
 
 // The browser has another subscription from now on. So the old one gets nothing any more.
