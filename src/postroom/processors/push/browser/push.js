@@ -11,6 +11,7 @@ const supported = "serviceWorker" in navigator && "PushManager" in window && "No
 export async function state() {
   if (!supported) return "unsupported";
   if (Notification.permission === "denied") return "blocked";
+  if (!(await subscription())) await renewal; // it may be subscribing again for a user who has returned
   return (await subscription()) && localStorage.getItem(OWNER) === (await ask()).user ? "on" : "off";
 }
 
@@ -100,4 +101,4 @@ async function renew() {
   }
 }
 
-renew().catch((error) => console.warn("push notifications:", error));
+const renewal = renew().catch((error) => console.warn("push notifications:", error));
