@@ -121,7 +121,7 @@ PHRASES = (
     b"On 1 2026 1:02 a@b.c wrote:\n", b"On a a a ", b"a <b@c\n> wrote:\n",
     b"---- Original message ----\n", b"---- Forwarded message ----\n", b"--\n", b"-- \n", b"---\nAda\n", b"- ", b"_",
     b"Regards,\nAda\n0171 1234567\n", b"sent from my iPhone ", b"Sent from my iPhone\n", b"> http://a\nb\n", b">1\n",
-    b"confidential recipient mail\n", b"this message from outside ",
+    b"confidential recipient mail\n", b"this message from outside ", b"On 1,\n<a@b.c>\nwrote:\n", b"if you not\n",
 )  # fmt: skip
 """What the rules for quotes and signatures look for."""
 

@@ -119,6 +119,8 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
         _OLD_GMAIL.match(end) and not any(lines[last + 1 : last + 2])
     ):
         return None
+    if (opening := _find_short_opening(lines, last, quoted)) is not None:
+        return opening, ""
     text = ""
     found = None
     for first in range(last, max(-1, last - 6), -1):
@@ -138,6 +140,24 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
         if whole and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted):
             found = first, lines[first][: lines[first].rfind(line[start : start + 6])].rstrip("*- ") if start else ""
     return found
+
+
+def _find_short_opening(lines: list[str], last: int, quoted: bool) -> int | None:
+    """Returns the first line of an attribution that ends at line ``last`` and is broken where no answer ends: before
+    the address, or at the commas around the time. Such lines can be short, but hold only one date and a name."""
+    above = range(last, max(-1, last - 4), -1)
+    first = next((at for at in above if _ATTRIBUTION_START.match(lines[at][:50])), last)
+    if first == last:
+        return None
+    texts = [normalize_line(line) for line in lines[first : last + 1]]
+    opening, bracket, rest = "\n".join(texts).partition("<")
+    *dates, _ = opening.rstrip().split("\n")
+    if not bracket or not all(texts) or re.search(r"\d", rest.partition(">")[2]) or len(_YEAR.findall(opening)) > 1:
+        return None
+    if dates and not (all(date.endswith(",") for date in dates) and re.search(r"\d:\d\d", dates[-1])):
+        return None
+    has_prose = re.search(r"\s[a-z]{4,}\s(?!\d)", opening) or len(rest.partition(">")[2].split()) > 3
+    return first if not has_prose and _is_attribution(" ".join(texts), quoted) else None
 
 
 def _begins_with_date(line: str, rest: str) -> bool:

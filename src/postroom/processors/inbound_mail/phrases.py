@@ -30,7 +30,7 @@ _LABELS = {
     ),
     Label.DATE: (
         "date|datum|data|fecha|dato|päiväys|päivämäärä|dátum|dată|дата|ημερομηνία|tarih|תאריך|التاريخ|日付|日時"
-        "|日期|날짜|วันที่|ngày|tanggal"
+        "|日期|날짜|วันที่|ngày|tanggal|message du"
     ),
     Label.SENT: (
         "sent|gesendet|gesendet am|envoyé|envoyé le|enviado|enviado el|enviada|enviada em|enviado em|inviato"
@@ -89,7 +89,8 @@ _FORWARDED = re.compile(
 )
 
 _OTHER_MARKERS = re.compile(
-    r"Original Message processed by david|Message du \d\d/\d\d/|[-#=]{2,} ?(?:Please \w+ your r|R)eply above\b"
+    r"Original Message processed by david(?:®|\W*$)|Message du \d\d/\d\d/[\d :àh]+$"
+    r"|[-#=]{2,} ?(?:Please \w+ your r|R)eply above(?: this line)? ?(?:[-#=.]|$)"
 )
 
 _REPLY_PREFIXES = (

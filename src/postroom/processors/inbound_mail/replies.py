@@ -4,12 +4,13 @@ Text is removed only if there is evidence that it is an earlier mail, its attrib
 stays."""
 
 import re
-from itertools import groupby
+from itertools import groupby, pairwise
 
+from .additions import strip_additions
 from .attributions import find_attribution, is_header_block, is_notes_header, names_other_subject, normalize_line
 from .html import Line, Mark
 from .phrases import ANSWERS_BELOW, GREETING, LABEL, WROTE, is_forwarded_message, is_original_message, topic
-from .signatures import HORIZONTAL_RULE, is_announced, is_name_of, strip_boilerplate, strip_signature
+from .signatures import HORIZONTAL_RULE, is_announced, is_name_of, is_only_greeting, strip_signature
 
 _ATTRIBUTION_TAIL = re.compile(rf">+(?::$|,? ?(?:\w{{1,3}} )?(?:{WROTE.pattern}))")
 _END_OF_LINK = re.compile(r" ?\S{0,200}[=/]\S{0,200}\)(?: >)?")
@@ -43,7 +44,10 @@ def extract_new_text(lines: list[Line], subject: str, sender: str, *, is_reply: 
     ):
         return lines  # the answers are inside the earlier mail
     greets = len(said) == 1 and GREETING.fullmatch(said[0][:60]) and re.search(",$| .*!$", said[0])
-    return strip_boilerplate(lines) if start < len(lines) and (not said or greets) else written
+    # If the text still begins with an attribution, the end of that earlier mail is unknown.
+    is_cut_in_part = said and find_attribution(said, 0, quoted=False) == (0, "")
+    keeps_all = (not said or greets) if start < len(lines) else is_cut_in_part
+    return strip_additions(lines, sender) if keeps_all else written
 
 
 def _repair_wrapping(lines: list[Line]) -> list[Line]:
@@ -139,8 +143,12 @@ def _strip_quotes_and_signatures(lines: list[Line], subject: str, sender: str, i
     runs = [list(run) for _, run in groupby(lines, lambda line: line.text.startswith(">") and line.mark)]
     parts: list[list[Line]] = [[]]  # the text between the removed quotes
     shown = None  # the mark of the last quote that was removed
+    is_top_posted = False
     for number, run in enumerate(runs):
         part = parts[-1]
+        is_inside_quote = is_top_posted and not part and number + 1 < len(runs)
+        if is_inside_quote and _is_wrapped_quote(runs[number - 1][-1], run, runs[number + 1][0]):
+            continue
         if not is_reply or not run[0].text.startswith(">"):
             part += run
             continue
@@ -157,15 +165,39 @@ def _strip_quotes_and_signatures(lines: list[Line], subject: str, sender: str, i
         elif not (above or shown) or not _is_quote(run, runs[number + 1 : number + 4], shown):
             part += run
             continue
+        if shown is None:
+            top = [line.text for line in part]
+            is_top_posted = not is_only_greeting(top) and not ANSWERS_BELOW.search(" ".join(top)[:2000])
         shown = run[0].mark
         parts.append([])
-    parts = [strip_boilerplate(part) for part in parts]
+    has_written = any(not is_only_greeting([line.text for line in part]) for part in parts[:-1])
+    parts = [
+        strip_additions(part, sender, is_top=part is parts[0], is_below_reply=has_written and part is parts[-1])
+        for part in parts
+    ]
     written = [
         line for part in parts if (own_part := strip_signature(part, sender)) for line in (*own_part, Line(""))
     ]
     rest = [line for part in parts for line in part if line.text]
     is_signature = len(rest) > 2 or any(is_name_of(sender, line.text) for line in rest)
     return written if written or is_signature else rest
+
+
+def _is_wrapped_quote(above: Line, run: list[Line], below: Line) -> bool:
+    """Returns whether ``run`` is the rest of the quoted line ``above``, which was wrapped without ">".
+
+    That line must be full and stop in the middle of a sentence. The run must touch the quote on both sides and finish
+    the sentence, which the quoted line ``below`` therefore does not continue."""
+    texts = [above.text, *(line.text for line in run)]
+    if above.mark is not Mark.NONE or below.text.lstrip("> ")[:1].islower():
+        return False
+    return texts[-1].endswith((".", "!", "?", '"', "”")) and all(
+        len(full) <= 80
+        and rest[:1].islower()
+        and len(f"{full} {rest.split()[0]}") > 72
+        and re.search(r" [^\W\dA-Z]+,?$", full)
+        for full, rest in pairwise(texts)
+    )
 
 
 def _is_quote(run: list[Line], following: list[list[Line]], shown: Mark | None) -> bool:

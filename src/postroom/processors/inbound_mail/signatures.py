@@ -1,14 +1,13 @@
-"""Removes signatures, disclaimers, and the lines that phones and mailing lists add to a mail."""
+"""Recognizes and removes the sender's signature."""
 
 import re
-from collections.abc import Iterator
-from itertools import pairwise, takewhile
+from itertools import takewhile
 
-from .boilerplate import LINK, is_client_signature, is_disclaimer, is_external_sender_warning
+from .boilerplate import is_client_signature
 from .html import Line, Mark
 from .phrases import GREETING
 
-MAX_SIGNATURE_LINES = 15  # also the limit for a disclaimer
+MAX_SIGNATURE_LINES = 15  # also the limit for a mailing list's footer
 
 HORIZONTAL_RULE = re.compile(r"\s*(?:[-_]{2,}|[=*~#+]{3,}|[–—]+|[━─═＝＊]{3,}|(?:-=)+-?|ᐧ)\s*")
 _CLOSING = re.compile(
@@ -40,11 +39,6 @@ _INFORMATION = re.compile(
 """Matches a line that is part of the message although it resembles a signature, such as "My new number: …" or "Order
 17"."""
 
-_MAILING_LIST = re.compile(
-    r"mailing[ -]?list|mailman/listinfo|liste de diffusion|lista de (?:correo|discuss)|groups\.io"
-    r"|^you received this message because",
-    re.IGNORECASE,
-)
 _MENTIONS_CONTACT = re.compile(r"(?i)add?res|anschrift|direcci|indirizz|адрес|\bcall|ruf|num[bm]er|below")
 _ABBREVIATION = re.compile(r"\b(?:inc|ltd|corp|co|s\.a|b\.v|ph\.d)\.$", re.IGNORECASE)
 _SENTENCE = re.compile(
@@ -54,39 +48,16 @@ _SENTENCE = re.compile(
 _PARTICLES = re.compile(r"\b(?:of|at|and|for|de|du|des|der|van|von|und|für|et|di|da|y|via)\b")
 
 
-def strip_boilerplate(lines: list[Line]) -> list[Line]:
-    """Returns the lines without those that phones, mail servers and mailing lists have added."""
-    texts = [line.text for line in lines]
-    added = {number for number, text in enumerate(texts) if is_client_signature(text)}
-    added |= {number + 1 for number in added if LINK.fullmatch("".join(texts[number + 1 : number + 2]))}
-    start = 0
-    for end, text in enumerate([*texts, ""]):
-        if not text or HORIZONTAL_RULE.fullmatch(text[:100]):
-            if 0 < end - start <= MAX_SIGNATURE_LINES and not is_announced(texts, start):
-                added.update(_boilerplate_in_paragraph(texts, start, end))
-            start = end + 1
-    return strip_trailing_blanks([line for number, line in enumerate(lines) if number not in added])
-
-
-def _boilerplate_in_paragraph(texts: list[str], start: int, end: int) -> Iterator[int]:
-    """Yields the indexes in the paragraph ``texts[start:end]`` that belong to a mailing list's footer, a disclaimer
-    or an external sender warning. It includes the rule above a footer.
-
-    The sender's own words may directly precede or follow a disclaimer or warning, so one extends only over lines that
-    look wrapped."""
-    rule = texts[start - 1] if start else ""
-    is_list = (len(rule) >= 20 or rule == "--") and any(
-        _MAILING_LIST.search(text[:200]) for text in texts[start : start + 2]
-    )
-    if is_list and 1 < end - start <= 5 and re.search("@|://", "".join(texts[start:end])):
-        yield from range(start - 1, end)
-    breaks = [at for at in range(start + 1, end) if not re.fullmatch(".{55,100}[^.!?]", texts[at - 1])]
-    for first, last in pairwise([start, *breaks, end]):
-        text = " ".join(texts[first:last])[:4000]
-        if (is_disclaimer(text) and not _is_only_greeting(texts[:first])) or (
-            first < 3 and is_external_sender_warning(text)
-        ):
-            yield from range(first, last)
+def ends_with_signature(lines: list[Line], sender: str) -> bool:
+    """Returns whether the lines end with a signature, a closing or a horizontal rule, which no sentence follows."""
+    for text in reversed([line.text for line in lines if line.text][-MAX_SIGNATURE_LINES:]):
+        if is_client_signature(text) or HORIZONTAL_RULE.fullmatch(text[:100]):
+            return True
+        if not _is_signature_line(text, sender):
+            return False
+        if is_name_of(sender, text) or _CLOSING.fullmatch(text) or _CONTACT.search(text):
+            return True
+    return False
 
 
 def strip_signature(lines: list[Line], sender: str) -> list[Line]:
@@ -163,14 +134,14 @@ def _is_signature_below_rule(above: list[str], rule: str, below: list[str], send
 def _is_sign_off(name: str, above: list[str], sender: str) -> bool:
     """Returns whether the line ``name`` is the name with which the sender signs the text ``above``. It is not if that
     text is only a greeting or mentions an address or a number, because the details below may then be the answer."""
-    if _is_only_greeting(above) or _MENTIONS_CONTACT.search("".join(above[-2:])):
+    if is_only_greeting(above) or _MENTIONS_CONTACT.search("".join(above[-2:])):
         return False
     if _CLOSING.fullmatch(above[-1][:60]):
         return not _is_somebody_else(name, sender)
     return above[-1].endswith((".", "!", "?")) and (is_name_of(sender, name) or name.startswith("--"))
 
 
-def _is_only_greeting(texts: list[str]) -> bool:
+def is_only_greeting(texts: list[str]) -> bool:
     """Returns whether the first 50 lines are all greetings or blank."""
     return all(GREETING.fullmatch(text[:60]) for text in filter(None, texts[:50]))
 

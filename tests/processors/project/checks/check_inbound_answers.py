@@ -146,6 +146,7 @@ BELOW_AN_ANSWER = {
         "View/Reply Online (#1): https://groups.io/g/x/message/1\n-=-=-=-=-=-=-=-=-=-=-=-\n"
     ),
     "a disclaimer": (
+        "____________\n"
         "Diese E-Mail enthält vertrauliche Informationen. Wenn Sie nicht der Adressat sind oder diese E-Mail "
         "irrtümlich erhalten haben, informieren Sie bitte sofort den Absender, und vernichten Sie diese Mail.\n"
     ),

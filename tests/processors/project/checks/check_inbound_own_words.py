@@ -4,6 +4,7 @@ A template is a mail as a program prepares it. Each "@@" is a place for the curs
 because nothing in a mail tells such words from the old ones.
 """
 
+import random
 import re
 from html import escape
 
@@ -11,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from postroom.processors.inbound_mail import attributions, boilerplate, phrases, replies, signatures
 from postroom.processors.inbound_mail.mail import read_mail
 from postroom.processors.inbound_mail.mime import parse
 
@@ -18,6 +20,11 @@ OLD = "Your parcel is on its way."
 WROTE = "On Mon, 4 Jan 2027 at 09:12, Shop <shop@example.com> wrote:"
 HEADER = "From: Shop <shop@example.com>\nSent: Monday, January 4, 2027 9:12 AM\nTo: Ada\nSubject: Your order"
 SIGNATURE = "Ada Lovelace\nEngines Ltd\n+44 20 7946 0000"
+DISCLAIMER = (
+    "This email is confidential and may be privileged. If you are not the\n"
+    "intended recipient, tell the sender and delete all copies of it."
+)
+WARNING = "CAUTION: This email came from outside the company. Do not open attachments."
 
 
 def html(text: str) -> str:
@@ -35,6 +42,8 @@ PLAIN = {
     "Outlook": f"@@\nRegards,\n{SIGNATURE}\n@@\n-----Original Message-----\n{HEADER}\n\n{OLD}\n",
     "Outlook on the web": f"@@________________________________\n{HEADER}\n\n{OLD}\n",
     "Outlook for Mac": f"@@\n@@{HEADER}\n\n{OLD}\n",
+    "a company's server": f"{WARNING}\n@@\n-- \n{SIGNATURE}\n@@\n@@{DISCLAIMER}\n@@\n{WROTE}\n> {OLD}\n\n@@",
+    "a footer with a heading": f"@@\n{WROTE}\n> {OLD}\n\n@@{'_' * 30}\n@@\nLegal Notice\n\n{DISCLAIMER}\n\n@@",
     "Lotus Notes": f"@@\n\nShop <shop@example.com>\n04/01/27 09:12\n\nTo\nAda\ncc\n\nSubject\nYour order\n\n{OLD}\n",
 }
 HTML = {
@@ -125,6 +134,59 @@ def test_every_sentence_stays_wherever_it_is_typed(program: str, data: st.DataOb
     assert [line for words in typed.values() for line in words.split("\n") if line.strip() not in result] == []
 
 
+def vocabularies() -> list[list[str]]:
+    """Returns the words and phrases of each rule. They are read from the rules, so that a new rule is tested too."""
+    found = [sorted(phrases.LABELS)]
+    for module in (attributions, boilerplate, phrases, replies, signatures):
+        for name, value in vars(module).items():
+            if name.isupper() and isinstance(source := getattr(value, "pattern", value), str):
+                found.append(re.findall(r"[^\W\d_]{2,}(?: [^\W\d_]+){0,5}", re.sub(r"\\\w", "|", source)))
+    return [words for words in found if words]
+
+
+LOOKALIKES = (
+    "This message reached the wrong recipient, who can now read the confidential prices that were agreed with your "
+    "sales team last spring",
+    "This email was scanned for viruses", "This email was scanned by Avast and has a virus",
+    "WARNING: This email from outside has links that nobody can click", "You don't often get email from a@example.org",
+    "Check the environment before printing", "Please consider the environment before printing",
+    "The mailing list needs\nbob@example.org", "You received this message because", "Sent from my iPhone",
+    "Get Outlook for iOS", "Message du 04/01/27", "-- Reply above", "Disclaimer:", "Best regards",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("program", TEMPLATES)
+def test_sentences_in_the_words_of_the_rules_stay_at_every_position(program: str) -> None:
+    kind, template = TEMPLATES[program]
+    chance, rules = random.Random(program), vocabularies()
+    for place in range(template.count("@@")):
+        for opening in (*LOOKALIKES, *map(chance.choice, chance.sample(rules, 20))):
+            drawn = [chance.choice(rule) for rule in chance.choices(rules, k=chance.choice((0, 2, 6, 20)))]
+            drawn.insert(chance.randint(0, len(drawn)), chance.choice(("is what went wrong", "so send it again")))
+            words = " ".join([opening[0].upper() + opening[1:], *drawn]) + chance.choice((".", "!", ""))
+            typed = {0: "The lamp is broken.\n"} if chance.random() < 0.7 else {}
+            typed[place] = typed.get(place, "") + chance.choice(("{}", "\n{}\n", "-" * 30 + "\n{}")).format(words)
+            result = text(kind, filled(program, typed))
+            assert all(line in result for line in words.split("\n")), typed
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        f"{WROTE}\n> We have handed your parcel to the courier, who expects to deliver it by\nnoon on Friday.\n> Shop",
+        f"On Mon, 4 Jan 2027 Shop\n<{'shop' * 15}@example.com>\nwrote:\n> {OLD}",
+        f"On Mon, Jan 4, Shop\n<shop@example.com>\nwrote:\n> {OLD}",
+        f"On Jan 4, 2027,\nat 09:12,\nThe Shop <shop@example.com> wrote:\n> {OLD}",
+        f"====\nMessage du : 04/01/2027 09:12\nDe : shop@example.com\nSujet : Your order\n\n{OLD}",
+        f"Disclaimer:\n\n{DISCLAIMER}\n\nThis email has been scanned for viruses and malware, thanks to Acme.",
+        f"Sent from my iPhone\n\n{DISCLAIMER}",
+        f"{WROTE}\n> {OLD}\n\n{DISCLAIMER}\n\nPlease consider the environment before printing this email.",
+    ],
+)
+def test_a_proven_cut_takes_its_whole_block(block: str) -> None:
+    assert text("plain", f"The lamp is broken.\n\n{block}") == "The lamp is broken."
+
+
 @pytest.mark.parametrize("program", TEMPLATES)
 def test_the_quote_and_the_signature_go(program: str) -> None:
     result = text(TEMPLATES[program][0], filled(program, {0: "The lamp is broken."}))
@@ -174,6 +236,15 @@ def test_a_sentence_below_something_large_stays(kind: str, above: str) -> None:
         "It is late.\n\nWe must set up the test environment before printing the labels.",
         "Our external email is down, so I cannot open the ticket.",
         "Warning: this email never reaches people outside our company.",
+        f"Use this footer from now on.\n\n{DISCLAIMER}",
+        f"Use this footer.\n\nDisclaimer\n\n{DISCLAIMER}\n\nIt is approved.",
+        f"Your mails get a banner.\n\n{WARNING}",
+        "The photo was\nsent from my iPhone",
+        "Sent from my phone on Monday",
+        "Sent from my phone, the invoice has a typo",
+        "SENT FROM MY PHONE IT NEVER ARRIVES",
+        "On 12 March at 10:15,",
+        "From my phone",
         "Sent with Apple Pay",
         "发自小米的包裹还没到",
         "使用iPhone",
