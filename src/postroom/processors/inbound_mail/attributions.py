@@ -127,7 +127,7 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
         line = normalize_line(lines[first])
         if not line and text.startswith("<"):
             continue  # as Polymail writes it
-        if not line or line[0] == ">" or (text and _ENDS_SENTENCE.search(line)):
+        if not line.strip("-") or line[0] == ">" or (text and _ENDS_SENTENCE.search(line)):
             break
         if found is not None and not _begins_with_date(line, text):
             break

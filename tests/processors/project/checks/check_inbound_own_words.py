@@ -135,7 +135,7 @@ def test_every_sentence_stays_wherever_it_is_typed(program: str, data: st.DataOb
 
 
 def vocabularies() -> list[list[str]]:
-    """Returns the words and phrases of each rule. They are read from the rules, so that a new rule is tested too."""
+    """Returns the words and phrases of each rule. They are read from the rules, so a new rule is tested too."""
     found = [sorted(phrases.LABELS)]
     for module in (attributions, boilerplate, phrases, replies, signatures):
         for name, value in vars(module).items():
@@ -148,7 +148,7 @@ LOOKALIKES = (
     "This message reached the wrong recipient, who can now read the confidential prices that were agreed with your "
     "sales team last spring",
     "This email was scanned for viruses", "This email was scanned by Avast and has a virus",
-    "WARNING: This email from outside has links that nobody can click", "You don't often get email from a@example.org",
+    "WARNING: This email from outside has links nobody can click", "You don't often get email from a@example.org",
     "Check the environment before printing", "Please consider the environment before printing",
     "The mailing list needs\nbob@example.org", "You received this message because", "Sent from my iPhone",
     "Get Outlook for iOS", "Message du 04/01/27", "-- Reply above", "Disclaimer:", "Best regards",
@@ -173,7 +173,7 @@ def test_sentences_in_the_words_of_the_rules_stay_at_every_position(program: str
 @pytest.mark.parametrize(
     "block",
     [
-        f"{WROTE}\n> We have handed your parcel to the courier, who expects to deliver it by\nnoon on Friday.\n> Shop",
+        f"{WROTE}\n> We have handed your parcel to the courier, who expects to deliver it by\nnoon today.\n> Shop",
         f"On Mon, 4 Jan 2027 Shop\n<{'shop' * 15}@example.com>\nwrote:\n> {OLD}",
         f"On Mon, Jan 4, Shop\n<shop@example.com>\nwrote:\n> {OLD}",
         f"On Jan 4, 2027,\nat 09:12,\nThe Shop <shop@example.com> wrote:\n> {OLD}",
@@ -245,6 +245,8 @@ def test_a_sentence_below_something_large_stays(kind: str, above: str) -> None:
         "SENT FROM MY PHONE IT NEVER ARRIVES",
         "On 12 March at 10:15,",
         "From my phone",
+        "It is late.\n-----\nBob wrote to you about it.\n-----\nPlease answer him.",
+        "Original Message processed by david is all that it shows.",
         "Sent with Apple Pay",
         "发自小米的包裹还没到",
         "使用iPhone",
