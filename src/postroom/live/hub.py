@@ -307,6 +307,8 @@ class Hub:
     async def connected(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims) -> AsyncIterator[Client]:
         client = Client(kind, transport, claims)
         self.clients.add(client)
+        if reason := self._revocations.void(claims):  # the request may have waited since its token was checked
+            client.close(reason)
         expiry = asyncio.get_running_loop().call_later(claims.expires - time.time(), client.close, TOKEN_EXPIRED)
         try:
             yield client
