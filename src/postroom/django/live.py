@@ -4,6 +4,7 @@ The middleware takes the stream's position before a view reads the database. The
 the functions of the settings LIVE_AUDIENCES and LIVE_QUEUES what the user may receive and where the user may publish;
 the page gets a token of its own, and the middleware sets the cookies."""
 
+import secrets
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -16,6 +17,7 @@ from django.contrib.auth import SESSION_KEY
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import get_script_prefix
 from django.utils.cache import patch_cache_control
+from django.utils.crypto import salted_hmac
 from django.utils.deprecation import MiddlewareMixin
 from django.utils.module_loading import import_string
 
@@ -126,9 +128,20 @@ def _grant(request: HttpRequest, scope: Scope) -> Grant | None:
     user = user_of(request)
     publish = queue_names(queues()(request)) if user else []
     session = getattr(request, "session", None)
-    if session is None or str(session.get(SESSION_KEY)) != user:  # the login, if any, is not the session's
+    if session is None:
         return Grant(signing_secret(), user, names, publish, since)
-    return Grant(signing_secret(), user, names, publish, since, session.get(SESSION, ""), session.get_expiry_age())
+    name = session.get(SESSION, "") if user else _anonymous_name(session)
+    lasts = session.get_expiry_age() if str(session.get(SESSION_KEY)) == user else LIFETIME
+    return Grant(signing_secret(), user, names, publish, since, name, lasts)
+
+
+def _anonymous_name(session: Any) -> str:
+    """Returns a name for an anonymous visitor's session, without creating a session. The token is bound to it, so
+    that it is useless to another visitor who gets the page from a cache."""
+    if session.is_empty():
+        return ""
+    key = session.session_key or secrets.token_urlsafe()  # a new session gets its key only with the response
+    return salted_hmac("postroom.live", key, algorithm="sha256").hexdigest()[:16]
 
 
 def _leave_session_alone(request: Any) -> None:

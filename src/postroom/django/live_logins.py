@@ -66,7 +66,8 @@ def _log_out(request: Any, user: Any, **_: object) -> None:
     request.live_logout = True
     if not hasattr(request, "session"):
         _revoke(user.pk)
-    elif not (hasattr(request, "live_since") and SESSION_KEY in request.session):  # otherwise the flush revokes
+    elif not hasattr(request, "live_since") or str(request.session.get(SESSION_KEY)) != str(user.pk):
+        # The flush revokes only for the session's own user, who may be impersonating this one.
         _revoke(user.pk, request.session.get(SESSION, ""))
 
 
