@@ -27,8 +27,9 @@
  *
  * Each connection has a grant of its own: a token for its audiences, which it renews before the token's lease ends.
  *
- * @typedef {import("./live.js").ConnectOptions & { token?: string, lease?: number, method?: string }} Options
- *   `lease` is the seconds for which `token` is valid, and `method` that of the request which the page answered
+ * @typedef {import("./live.js").ConnectOptions & { token?: string, lease?: number, method?: string, tag?: HTMLElement }} Options
+ *   `lease` is the seconds for which `token` is valid, `method` that of the request which the page answered, and `tag` the
+ *   element that connects the page
  * @typedef {{ id: string, event?: unknown, events?: { id: string, event: unknown }[], reload?: true }} Message
  * @typedef {import("./live.js").State} State
  * @typedef {{ since: string, message: Message }} Received what came after this position
@@ -203,6 +204,8 @@ function open(options, granted) {
       publisher.askAgain(); // what became of them may be among what was missed
       if (tell("reload", undefined) && !reload()) becomeStale();
     }
+    // For the back button, htmx and Turbo keep a copy of the page, which already shows the events up to here.
+    if (options.tag && !stopped() && !reloadTimer) options.tag.dataset.position = position;
   };
 
   /** Receives what another tab has got. False if something is missing before it. @param {Received} received */
@@ -692,9 +695,10 @@ function scheduleReload(due) {
  */
 async function askForGrant(address, ownHeaders, joining) {
   try {
-    const headers = new Headers(await ownHeaders?.());
-    headers.append("Accept", `${GRANT}, */*`);
     const signal = AbortSignal.timeout(SILENT);
+    const late = new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+    const headers = new Headers(await Promise.race([late, (async () => ownHeaders?.())()]));
+    headers.append("Accept", `${GRANT}, */*`);
     const response = await fetch(address, { headers, signal, credentials: "include", cache: "no-store", redirect: "manual" });
     if (!response.ok) return response.status >= 500 || [408, 429].includes(response.status) ? undefined : null;
     if (response.headers.get("Content-Type")?.startsWith(GRANT)) return await response.json();
@@ -828,7 +832,11 @@ function followTag() {
     const found = currentTag();
     const options = optionsOf(found);
     if (found === tag && JSON.stringify(options) === content) return;
+    if (found === tag) delete tag?.dataset.position; // it was morphed into another page's tag
+    // The back button of Turbo restores a script of the head only if it is missing there.
+    else if (tag?.parentNode === document.head && found?.parentNode === document.head) tag.remove();
     [tag, content] = [found, JSON.stringify(options)];
+    Object.assign(options, { tag, since: tag?.dataset.position ?? options.since });
     page.abort();
     const { signal } = (page = new AbortController());
     const expose = (/** @type {unknown} */ live) => signal.aborted || Object.assign(globalThis, { live });
