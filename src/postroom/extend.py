@@ -5,8 +5,7 @@ broker or running event, or to make it a method of a type that is here already.
 
 To attach to the core
     Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
-    ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A ``Builtin`` says when it is loaded. When a consumer
-    starts, it gets the ``Startup`` and the ``PoolFlags``.
+    ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A ``Builtin`` says when it is loaded.
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
@@ -58,7 +57,6 @@ __all__ = [
     "MissingQueue",
     "OutboxDatabase",
     "PlannedSchedule",
-    "PoolFlags",
     "Queue",
     "QueueLike",
     "QueueOperation",
@@ -68,7 +66,6 @@ __all__ = [
     "ResultsTable",
     "Runtime",
     "Source",
-    "Startup",
     "StatementScope",
     "StatementWatch",
     "SweepAction",
@@ -152,15 +149,7 @@ if TYPE_CHECKING:
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, running
     from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
     from postroom.core.runtime.erasure import Erasure
-    from postroom.core.runtime.extension import (
-        CancelRequest,
-        Extension,
-        Handler,
-        PlannedSchedule,
-        PoolFlags,
-        QueuePolicy,
-        Startup,
-    )
+    from postroom.core.runtime.extension import CancelRequest, Extension, Handler, PlannedSchedule, QueuePolicy
     from postroom.core.runtime.extensions import Builtin
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
     from postroom.core.runtime.statements import StatementScope, StatementWatch
@@ -207,15 +196,7 @@ else:
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "Bridge", "Inbox", "Uncommitted"),
             ".core.runtime.erasure": ("Erasure",),
-            ".core.runtime.extension": (
-                "CancelRequest",
-                "Extension",
-                "Handler",
-                "PlannedSchedule",
-                "PoolFlags",
-                "QueuePolicy",
-                "Startup",
-            ),
+            ".core.runtime.extension": ("CancelRequest", "Extension", "Handler", "PlannedSchedule", "QueuePolicy"),
             ".core.runtime.extensions": ("Builtin",),
             ".core.runtime.runtime": ("Runtime", "broker", "current", "new_broker", "settings"),
             ".core.runtime.statements": ("StatementScope", "StatementWatch"),

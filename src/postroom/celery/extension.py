@@ -9,11 +9,12 @@ from celery import Celery
 from celery.utils.time import rate
 
 from postroom.base.policy.report import ConsumerMoment
+from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import AssignQueue, Extension, PoolFlags, QueuePolicy, Startup, current
+from postroom.extend import AssignQueue, Extension, QueuePolicy, current
 
 from . import backend_extension, beat, endings
 from .doctor import Doctor

@@ -22,10 +22,10 @@ from celery.utils.nodenames import default_nodename
 from kombu.common import Broadcast
 
 from postroom.base.policy.report import ConsumerMoment
+from postroom.base.policy.startup import PoolFlags
 from postroom.base.system import process_hooks
 from postroom.base.text.log_lines import Escaping, Lines
 from postroom.base.wire.reserved_names import celery_queue
-from postroom.extend import PoolFlags
 
 from . import bootsteps
 from .queues import names

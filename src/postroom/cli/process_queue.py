@@ -121,9 +121,9 @@ def run(args: Any) -> int:
         return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
 
+    from postroom.base.policy.startup import PoolFlags
     from postroom.core.consumer.consumer import Options, consume
     from postroom.core.consumer.pool_size import cores
-    from postroom.core.runtime.extension import PoolFlags
 
     grace = DEFAULT_GRACE if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after

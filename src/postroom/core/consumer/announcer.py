@@ -5,8 +5,8 @@ import logging
 from typing import Final
 
 from postroom.base.policy.report import ConsumerMoment
+from postroom.base.policy.startup import Startup
 from postroom.core.executor.protocol import Announce, HooksDone
-from postroom.core.runtime.extension import Startup
 from postroom.errors import DeclarationError
 
 from .executor_process import ExecutorProcess

@@ -15,6 +15,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.policy.retry import restart_delay
+from postroom.base.policy.startup import PoolFlags
 from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.endpoint import serve
@@ -22,7 +23,6 @@ from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked, without_login
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
-from postroom.core.runtime.extension import PoolFlags
 from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 

@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.child_processes import handle_signal
 from postroom.base.system.endpoint import serve
 from postroom.base.system.threads import in_background
@@ -20,7 +21,6 @@ from postroom.core.executor.callers_loop import CallersLoop
 from postroom.core.executor.executor import announce_and_log, around_serving, drain_unused_outbox, load, start_up
 from postroom.core.executor.protocol import Start
 from postroom.core.relay.until_empty import drain_outboxes
-from postroom.core.runtime.extension import PoolFlags
 from postroom.core.runtime.runtime import new_broker
 from postroom.core.runtime.worker_loop import current_loop
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import WorkerKind
-from postroom.core.runtime.extension import PoolFlags
 
 
 class Bounds(Struct, frozen=True):

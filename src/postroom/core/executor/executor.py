@@ -17,13 +17,14 @@ from msgspec import structs
 
 from postroom.base import exception_text
 from postroom.base.policy.report import ConsumerMoment
+from postroom.base.policy.startup import Startup
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
 from postroom.brokers.connect import may_join_transactions
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.worker import BatchWorker, Worker
-from postroom.core.runtime.extension import Extension, Startup
+from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current, override, settings
 from postroom.core.runtime.worker_loop import WorkerLoop, current_loop

@@ -17,6 +17,7 @@ from msgspec import Struct, structs
 
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.report import ConsumerMoment
+from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.policy.verdict import FailedAttempt
 from postroom.base.schedules.schedule_times import Schedule
 from postroom.base.settings import HistoryOptions
@@ -28,7 +29,7 @@ from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
-from postroom.core.runtime.extension import PoolFlags, QueuePolicy, Startup
+from postroom.core.runtime.extension import QueuePolicy
 
 SOFT_LIMIT = signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because

@@ -18,7 +18,7 @@ Where several extensions surround something, the first one is the outermost. ``e
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -31,6 +31,7 @@ from .attempt import Attempt
 
 if TYPE_CHECKING:
     from postroom.base.finding import Finding  # a process that only publishes does not need these
+    from postroom.base.policy.startup import PoolFlags, Startup
     from postroom.base.policy.verdict import FailedAttempt
 
     from .erasure import Erasure
@@ -64,28 +65,6 @@ class PlannedSchedule(Struct):
     name: str | None = None
     problem: str = ""
     event: str = ""
-
-
-class PoolFlags(Struct, frozen=True):
-    """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``."""
-
-    processes: int | None = None
-    threads: int | None = None
-    concurrency: int | None = None
-    cores: int = 1
-
-
-class Startup(Struct):
-    """How a consumer starts, which ``Extension.on_startup`` may change."""
-
-    queues: list[str] = []
-    """The queues to serve. It is empty if the command names none."""
-    main_process: Literal["parent", "executor"] | None = None
-    """The role of the process that has imported the application, if the queues with ``process_pool`` depend on what
-    it has started. As their ``parent`` it runs no events, and forks their executors whether or not that seems safe.
-    Otherwise it is their only ``executor``. In both roles it calls ``on_consumer``."""
-    announces: bool = False
-    """``on_consumer`` must be called."""
 
 
 class QueuePolicy(Struct, frozen=True, kw_only=True):
@@ -135,7 +114,7 @@ class Extension:
 
     # In a process that runs workers
 
-    def on_startup(self, startup: Startup, flags: PoolFlags) -> None:
+    def on_startup(self, startup: "Startup", flags: "PoolFlags") -> None:
         """Prepares a process that has imported the application for a consumer, before its queues and their options
         are read. It may change ``startup``."""
 

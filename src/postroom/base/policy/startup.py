@@ -1,0 +1,27 @@
+"""What a consumer tells its extensions when it starts, and what they may decide."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+
+class PoolFlags(Struct, frozen=True):
+    """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``."""
+
+    processes: int | None = None
+    threads: int | None = None
+    concurrency: int | None = None
+    cores: int = 1
+
+
+class Startup(Struct):
+    """How a consumer starts, which ``Extension.on_startup`` may change."""
+
+    queues: list[str] = []
+    """The queues to serve. It is empty if the command names none."""
+    main_process: Literal["parent", "executor"] | None = None
+    """The role of the process that has imported the application, if the queues with ``process_pool`` depend on what
+    it has started. As their ``parent`` it runs no events, and forks their executors whether or not that seems safe.
+    Otherwise it is their only ``executor``. In both roles it calls ``on_consumer``."""
+    announces: bool = False
+    """``on_consumer`` must be called."""
