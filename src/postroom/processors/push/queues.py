@@ -34,8 +34,8 @@ class Push:
     users: list[str]
     id: str
     notification: Notification | None
-    has_tag: bool = True
-    sent: float | None = None
+    has_tag: bool = field(default=True, compare=False)
+    sent: float | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
