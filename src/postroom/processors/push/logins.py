@@ -97,10 +97,11 @@ def _reference(key: str | None) -> str:
 
 def _are_sessions_shared() -> bool:
     """Returns whether a worker on another machine can read the sessions."""
-    store = _store()
-    if isinstance(store, cache.SessionStore):
+    # The file engine cannot be instantiated on a machine that lacks its directory.
+    engine = import_module(settings.SESSION_ENGINE).SessionStore
+    if issubclass(engine, cache.SessionStore):
         return not isinstance(caches[settings.SESSION_CACHE_ALIAS], LocMemCache | FileBasedCache)
-    return isinstance(store, db.SessionStore)
+    return issubclass(engine, db.SessionStore)
 
 
 def _store(key: str | None = None) -> Any:

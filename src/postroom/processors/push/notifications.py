@@ -70,6 +70,8 @@ def _check_badge_and_data(notification: Notification) -> None:
     badge = notification.badge
     if badge is not None and (type(badge) is not int or not 0 <= badge <= MAX_BADGE):
         raise ValueError(f"badge must be None or an integer from 0 to {MAX_BADGE}, not {badge!r}")
+    if not isinstance(notification.data, dict):
+        raise ValueError(f"data must be a dict of strings, not {type(notification.data).__name__}")
     for key, value in notification.data.items():
         if not all(isinstance(each, str) for each in (key, value)):
             raise ValueError(f"the keys and values of data must be strings: convert the entry {key!r}")

@@ -490,7 +490,7 @@ def test_badge_and_data_fit_every_service(badge, ada, services, postroom):
 
 def test_an_invalid_badge_or_data_is_refused(db, postroom):
     wrong: list[dict[str, Any]] = [{"badge": badge} for badge in (-1, True, "3", 2**31)]
-    wrong += [{"data": data} for data in ({"id": 1}, {"aps": ""}, {"google.x": ""}, {"id": "é" * 1000})]
+    wrong += [{"data": data} for data in (None, "{}", {"id": 1}, {"aps": ""}, {"google.x": ""}, {"id": "é" * 1000})]
     for fields in [*wrong, {"url": '"' * 1000, "data": {"id": "x" * 1900}}]:
         with pytest.raises(ValueError, match=r"badge|data"):
             push("ada", Notification("Hello", **fields))
@@ -818,6 +818,13 @@ def test_a_subscription_ends_with_its_login(ending, subscribed, services, postro
     else:
         sign_in(User.objects.create(username="bob"))
     assert not _is_notified(user, services, postroom)
+
+
+@pytest.mark.parametrize("subscribed", ["file"], indirect=True)
+def test_the_worker_needs_no_session_directory(subscribed, services, postroom, settings, monkeypatch, tmp_path):
+    settings.SESSION_FILE_PATH = str(tmp_path / "only-on-the-web-server")
+    monkeypatch.delattr("django.contrib.sessions.backends.file.SessionStore._storage_path")  # as in a new process
+    assert _is_notified(subscribed[0], services, postroom)
 
 
 def test_a_subscription_survives_new_keys(subscribed, services, postroom, settings):
