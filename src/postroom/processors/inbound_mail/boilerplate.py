@@ -157,7 +157,10 @@ _ADVICE = (
 _WARNING = re.compile(
     r"\W*(?:caution|warning|external(?: e-?mail)?|attention|achtung|warnung|vorsicht|atención|precaución|atenção"
     r"|attenzione|let op) ?[]:!*-]\W*"
-    rf"(?:(?:{_THIS_MAIL})\b[^.,]{{0,40}}\b(?:outside|extern|außerhalb|extérieur|fuera|fora|estern|buiten)[^.,]{{0,40}}"
+    rf"(?:(?:{_THIS_MAIL})(?: \w+){{0,3}} (?:(?:is|came|comes|coming|sent|received) (?:from|by)|origin|stammt"
+    r"|(?:kommt|kam|wurde|ist) von|(?:pro)?vien|proced|provém|veio|(?:envoyé|enviad[oa]|inviat[oa]) (?:d|p[ao]r )"
+    r"|(?:afkomstig|komt|verzonden) van)"
+    rf"[^.,]{{0,30}}\b(?:outside|extern|außerhalb|extérieur|fuera|fora|estern|buiten)[^.,]{{0,40}}"
     rf"|external (?:e-?mail|message|sender))[.!] +(?:{_ADVICE})[^.]*[.!][]* ]*"
     r"|\W*(?:you|some people who received this message) don['’]t often get email from \S+@\S+"
     r" learn why this is important(?: at)? ?(?:[<(]?http\S+)?\W*",  # Microsoft 365

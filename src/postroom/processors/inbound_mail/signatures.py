@@ -49,8 +49,12 @@ _PARTICLES = re.compile(r"\b(?:of|at|and|for|de|du|des|der|van|von|und|für|et|d
 
 
 def ends_with_signature(lines: list[Line], sender: str) -> bool:
-    """Returns whether the lines end with a signature, a closing or a horizontal rule, which no sentence follows."""
-    for text in reversed([line.text for line in lines if line.text][-MAX_SIGNATURE_LINES:]):
+    """Returns whether the lines end with a signature, a closing or a horizontal rule, which no sentence follows.
+    A "Thanks!" that opens the mail is not a closing."""
+    texts = [line.text for line in lines if line.text]
+    if texts and _CLOSING.fullmatch(texts[-1][:120]) and is_only_greeting(texts[:-1]):
+        return False
+    for text in reversed(texts[-MAX_SIGNATURE_LINES:]):
         if is_client_signature(text) or HORIZONTAL_RULE.fullmatch(text[:100]):
             return True
         if not _is_signature_line(text, sender):

@@ -187,6 +187,21 @@ def test_a_proven_cut_takes_its_whole_block(block: str) -> None:
     assert text("plain", f"The lamp is broken.\n\n{block}") == "The lamp is broken."
 
 
+@pytest.mark.parametrize(
+    "warning",
+    [
+        "CAUTION: This email has been sent from an external source. Do not click links.",
+        "WARNING: This message originated outside of Acme. Use caution with attachments.",
+        "ACHTUNG: Diese E-Mail stammt von einem externen Absender. Klicken Sie nicht auf Links.",
+        "ATTENTION : Ce courriel provient de l'extérieur. Ne cliquez pas sur les liens.",
+        "PRECAUCIÓN: Este correo electrónico se originó fuera de la empresa. No abra los adjuntos.",
+        "LET OP: Deze e-mail is afkomstig van buiten de organisatie. Klik niet op links.",
+    ],
+)
+def test_a_warning_that_states_the_origin_goes(warning: str) -> None:
+    assert text("plain", f"{warning}\n\nThe lamp is broken.") == "The lamp is broken."
+
+
 @pytest.mark.parametrize("program", TEMPLATES)
 def test_the_quote_and_the_signature_go(program: str) -> None:
     result = text(TEMPLATES[program][0], filled(program, {0: "The lamp is broken."}))
@@ -236,6 +251,11 @@ def test_a_sentence_below_something_large_stays(kind: str, above: str) -> None:
         "It is late.\n\nWe must set up the test environment before printing the labels.",
         "Our external email is down, so I cannot open the ticket.",
         "Warning: this email never reaches people outside our company.",
+        "Attention: this message is for external partners only. Please do not open the file before Friday.\n\nAda",
+        "Warning: this email looks like a scam from outside. Don't click the link.\n\nAda",
+        "Achtung: Diese Mail geht auch an externe Kunden. Öffnen Sie die Preisliste erst am Montag.\n\nAda",
+        "Hi Bob,\n\nThanks!\n\nThis message is confidential until the board has met. If you are not the right "
+        "recipient for the contract, please pass it on to Carol.",
         f"Use this footer from now on.\n\n{DISCLAIMER}",
         f"Use this footer.\n\nDisclaimer\n\n{DISCLAIMER}\n\nIt is approved.",
         f"Your mails get a banner.\n\n{WARNING}",
