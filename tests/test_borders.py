@@ -19,7 +19,7 @@ PRIVATE_NAMES = {
     "django.dashboard": 109,
     "extensions": 138,
     "flask": 4,
-    "live": 31,
+    "live": 32,
     "mount": 32,
     "sqlalchemy": 46,
 }

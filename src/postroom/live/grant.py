@@ -1,6 +1,5 @@
 """A grant is what one page or component may receive and publish. Django and mounted applications issue it alike."""
 
-import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -9,6 +8,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Struct
 
+from postroom.base.system.annotations import signature
 from postroom.errors import PostroomError
 from postroom.extend import settings
 
@@ -89,7 +89,7 @@ def with_scope(audiences: Callable[..., Any], scope: Scope) -> Callable[[Any], A
     """Returns the application's function as a function of its first argument. It is given ``scope`` if it requires a
     second argument, or has a further parameter of that name."""
     try:
-        further = list(inspect.signature(audiences).parameters.values())[1:]
+        further = list(signature(audiences).parameters.values())[1:]
     except ValueError:  # some built-in functions have no signature
         return audiences
     for each in further:
