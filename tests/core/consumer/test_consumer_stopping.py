@@ -77,7 +77,7 @@ def test_a_stop_while_an_executor_starts(stage: Stage) -> None:
     stage.until(lambda: stage.broker.figures("slow_start").consumers == 1)
     (executor,) = children(consumer.pid)
     stage.publish("slow_start", {"do": "segfault"})
-    stage.until(lambda: children(consumer.pid) and children(consumer.pid)[0] != executor)
+    stage.until(lambda: children(consumer.pid)[:1] not in ([], [executor]))
     began = time.monotonic()
     assert stage.stop(consumer) == 0
     assert time.monotonic() - began < GRACE
