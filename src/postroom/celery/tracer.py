@@ -1,10 +1,11 @@
 """Builds Celery's tracer so that it records at most one outcome for a run, and reveals how far it got."""
 
 from contextvars import ContextVar
+from itertools import islice
 from traceback import walk_tb
 from typing import Any, Final
 
-from celery import Celery, Task
+from celery import Celery, Task, states
 from celery.app import trace
 from kombu.exceptions import EncodeError
 from msgspec import Struct
@@ -15,7 +16,7 @@ from .endings import ResultNotStored, send_failure
 
 
 class Progress(Struct):
-    """``error`` is the first failure that the tracer has tried to record. ``outcome`` is the failure that it has
+    """``error`` is the first failure that the tracer has tried to record. ``outcome`` is what it has
     recorded, or the retry that the task has published."""
 
     error: BaseException | None = None
@@ -42,6 +43,10 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
     def handle_failure(self, task: Task, request: Any, **options: Any) -> Any:
         run, error = progress.get() or Progress(), self.retval
         if run.outcome is not None:
+            return None
+        called = [frame.f_code.co_name for frame, _ in islice(walk_tb(error.__traceback__), 1, 2)]
+        if called in (["on_success"], ["after_return"]):  # older versions of Celery would fail the stored success
+            run.outcome = trace.TraceInfo(states.SUCCESS)
             return None
         has_continued = (request.callbacks or request.chain) and _was_raised_in("mark_as_done", error)
         if has_continued and not isinstance(error, EncodeError):
