@@ -161,10 +161,16 @@ class QueueState:
         return other
 
     def put_back(self, events: list[InFlightEvent]) -> None:
-        """Puts the events back at the front of the waiting ones, in their order."""
+        """Puts the events back at the front of the waiting ones, in their order. They stay behind older events with a
+        recorded start, because an executor that is over its memory limit gives those back one at a time."""
         if not self.waiting:
             self._waiting_since = time.monotonic()
-        self.waiting.extendleft(reversed(events))
+        older = []
+        while events and self.waiting and self.waiting[0].noted:
+            if self.waiting[0].delivery.message.published > events[0].delivery.message.published:
+                break
+            older.append(self.waiting.popleft())
+        self.waiting.extendleft(reversed(older + events))
         self._find_urgent()
 
     def take(self, most: int) -> list[InFlightEvent]:
