@@ -265,3 +265,24 @@ def test_a_task_that_holds_the_gil_is_killed_although_its_neighbour_has_not_ende
     time.sleep(25)
     assert tasks.story("stuck") == ["begin", "TimeLimitExceeded", "errback"]
     assert tasks.story("neighbour") == ["begin", "WorkerLostError", "errback"]
+
+
+def test_a_task_is_not_mistaken_for_a_method_of_the_same_name(simulated) -> None:
+    tasks = Tasks(simulated)
+
+    def on_success():
+        raise ValueError
+
+    def after_return():
+        raise ValueError
+
+    def mark_as_done():
+        raise ValueError
+
+    functions = on_success, after_return, mark_as_done
+    for function in functions:
+        tasks.linked(function.__name__, tasks.app.task(function)).delay()
+    tasks.consumer()
+    tasks.finish()
+    assert [tasks.story(each.__name__) for each in functions] == [["ValueError", "errback"]] * len(functions)
+    assert len(simulated.dead(QUEUE)) == len(functions)

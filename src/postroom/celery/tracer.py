@@ -1,6 +1,8 @@
 """Builds Celery's tracer so that it records at most one outcome for a run, and reveals how far it got."""
 
+from collections.abc import Callable
 from contextvars import ContextVar
+from inspect import unwrap
 from itertools import islice
 from traceback import walk_tb
 from typing import Any, Final
@@ -44,11 +46,12 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
         run, error = progress.get() or Progress(), self.retval
         if run.outcome is not None:
             return None
+        # Older versions of Celery would fail the stored success. The tracer calls these handlers directly.
         called = [frame.f_code.co_name for frame, _ in islice(walk_tb(error.__traceback__), 1, 2)]
-        if called in (["on_success"], ["after_return"]):  # older versions of Celery would fail the stored success
+        if called in (["on_success"], ["after_return"]) and _was_raised_in(getattr(task, called[0]), error):
             run.outcome = trace.TraceInfo(states.SUCCESS)
             return None
-        has_continued = (request.callbacks or request.chain) and _was_raised_in("mark_as_done", error)
+        has_continued = (request.callbacks or request.chain) and _was_raised_in(task.backend.mark_as_done, error)
         if has_continued and not isinstance(error, EncodeError):
             raise ResultNotStored(exception_text.sentence(error)) from error
         if run.error is None:
@@ -56,8 +59,8 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
         try:
             info = super().handle_failure(task, request, **options)
         except BaseException as raised:
-            is_stored = isinstance(raised, Exception) or _was_raised_in("on_failure", raised)
-            if is_stored and not _was_raised_in("mark_as_failure", raised):
+            is_stored = isinstance(raised, Exception) or _was_raised_in(task.on_failure, raised)
+            if is_stored and not _was_raised_in(task.backend.mark_as_failure, raised):
                 run.outcome = self
                 send_failure(task, request, error)  # the tracer sends it only after ``on_failure`` has returned
             raise
@@ -65,6 +68,8 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
         return info
 
 
-def _was_raised_in(method: str, error: BaseException) -> bool:
-    """Returns whether the exception has passed through this method of the task or its result backend."""
-    return any(frame.f_code.co_name == method for frame, _ in walk_tb(error.__traceback__))
+def _was_raised_in(method: Callable[..., object], error: BaseException) -> bool:
+    """Returns whether the exception has passed through this method. It compares code objects, because a function
+    of the application may have the same name."""
+    code = getattr(unwrap(method), "__code__", None)
+    return any(frame.f_code is code for frame, _ in walk_tb(error.__traceback__))
