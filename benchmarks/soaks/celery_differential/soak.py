@@ -1,10 +1,7 @@
 """Plays and checks one round after the other."""
 
-import itertools
-import random
 import shutil
 import tempfile
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
@@ -14,6 +11,7 @@ from msgspec.structs import replace
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import PRODUCT
+from benchmarks.seeds import Seeds
 from testbed.rabbit import RabbitNode
 
 from . import checker
@@ -22,7 +20,6 @@ from .play import NotPlayed, Servers, on_celery, on_postroom
 from .programs import ONLY_ON_POSTROOM, Plan, draw
 
 SECONDS = 300.0
-MOST_FAILURES = 10
 REPLAYS = 2
 
 
@@ -33,17 +30,12 @@ def run(
     seconds: float | None = None,
     rabbit: RabbitNode | None = None,
 ) -> Result:
-    """Begins rounds for so many ``seconds``, with ``seed`` and the seeds that follow it. A seed without seconds is
-    one round, and so is the short form. Ten failed rounds end the run. ``broker`` is Postroom's."""
-    if seconds is None:
-        seconds = 0.0 if short or seed is not None else SECONDS
-    first = random.randrange(10**9) if seed is None else seed
-    deadline = time.monotonic() + seconds
+    """Plays a round for each of the ``Seeds``. ``broker`` is Postroom's."""
+    seeds = Seeds(short, seed, seconds, SECONDS)
     counts: Counter[str] = Counter()
     allowed: Counter[str] = Counter()
-    failed: dict[int, list[str]] = {}
     with Servers(rabbit) as servers:
-        for plan in (draw(each, broker) for each in itertools.count(first)):
+        for plan in (draw(each, broker) for each in seeds):
             progress(f"seed {plan.seed}: {len(plan.programs)} programs, with the result backend {plan.backend}")
             counts.update(rounds=1, programs=len(plan.programs))
             logs = Path(tempfile.mkdtemp(prefix=f"postroom-differential-{plan.seed}-"))
@@ -52,18 +44,16 @@ def run(
             except NotPlayed as error:
                 failures = [f"not played: {error}"]
             if failures:
-                failed[plan.seed] = failures
+                seeds.failed[plan.seed] = failures
                 command = f"make soak CASE=celery-differential BROKER={broker} SEED={plan.seed}"
                 progress(f"FAILED: {', '.join(failures)}. Logs: {logs}. Repeat: {command}")
             else:
                 shutil.rmtree(logs)
-            if time.monotonic() >= deadline or len(failed) >= MOST_FAILURES:
-                break
     result = Result(f"celery-differential-{broker}")
-    result.note(product=str(PRODUCT), celery=version("celery"), first_seed=first, **counts)
-    result.note(allowed=dict(allowed), failed_seeds=failed)
+    result.note(product=str(PRODUCT), celery=version("celery"), first_seed=seeds.first, **counts)
+    result.note(allowed=dict(allowed), failed_seeds=seeds.failed)
     result.at_least("share_compared", counts["compared"] / counts["programs"], 0.8)
-    result.at_most("failed_rounds", len(failed), 0)
+    result.at_most("failed_rounds", len(seeds.failed), 0)
     return result
 
 

@@ -1,17 +1,15 @@
 """Plays and checks one round after the other."""
 
-import itertools
-import random
 import shutil
 import sys
 import tempfile
-import time
 import traceback
 from collections import Counter
 from pathlib import Path
 
 import postroom
 from benchmarks.result import Result, progress
+from benchmarks.seeds import Seeds
 
 from . import checker, faults, report
 from .history import Began, Publish, Removed, Retried, StepBegan, Ticked
@@ -20,7 +18,6 @@ from .play import play
 from .stage import Servers, Stage
 
 SECONDS = 300.0
-MOST_FAILURES = 10
 
 
 def plan_of(seed: int, broker: str, framework: str | None = None) -> Plan:
@@ -36,32 +33,24 @@ def run(
     seconds: float | None = None,
     framework: str | None = None,
 ) -> Result:
-    """Begins rounds for so many ``seconds``, with ``seed`` and the seeds that follow it. A seed without seconds is
-    one round, and so is the short form. Ten failed rounds end the run. Without a ``framework``, each seed draws
-    one."""
-    if seconds is None:
-        seconds = 0.0 if short or seed is not None else SECONDS
-    first = random.randrange(10**9) if seed is None else seed
-    deadline = time.monotonic() + seconds
+    """Plays a round for each of the ``Seeds``. Without a ``framework``, each seed draws one."""
+    seeds = Seeds(short, seed, seconds, SECONDS)
     counts: Counter[str] = Counter()
     caused: Counter[str] = Counter()
-    failed: dict[int, list[str]] = {}
     with Servers() as servers:
-        for plan in (plan_of(each, broker, framework) for each in itertools.count(first)):
+        for plan in (plan_of(each, broker, framework) for each in seeds):
             if missing := servers.missing(plan):
                 progress(f"seed {plan.seed} is skipped: {' and '.join(missing)} must be installed")
                 counts["skipped"] += 1
             else:
                 caused.update(step.fault for step in plan.steps)
                 if broken := _round(plan, servers, counts):
-                    failed[plan.seed] = broken
-            if time.monotonic() >= deadline or len(failed) >= MOST_FAILURES:
-                break
+                    seeds.failed[plan.seed] = broken
     result = Result(f"chaos-{broker}")
-    result.note(product=str(Path(postroom.__file__).parent), first_seed=first, **counts)
-    result.note(faults=dict(caused), failed_seeds=failed)
+    result.note(product=str(Path(postroom.__file__).parent), first_seed=seeds.first, **counts)
+    result.note(faults=dict(caused), failed_seeds=seeds.failed)
     result.at_least("rounds", counts["rounds"], 1)
-    result.at_most("failed_rounds", len(failed), 0)
+    result.at_most("failed_rounds", len(seeds.failed), 0)
     return result
 
 

@@ -2,8 +2,6 @@
 
 import contextlib
 import importlib
-import itertools
-import random
 import shutil
 import sys
 import tempfile
@@ -17,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from benchmarks.result import Result
+from benchmarks.seeds import Seeds
 from benchmarks.soaks.chaos import checker, history, report
 from benchmarks.soaks.chaos.history import Began, Fault, Publish, StepBegan
 from benchmarks.soaks.chaos.plan import Plan
@@ -30,7 +29,6 @@ from .plan import draw
 from .stage import SimulatedStage
 
 SECONDS = 60.0
-MOST_FAILURES = 10
 PRELOADED = (
     *("celery.app.trace", "celery.app.amqp", "celery.app.task", "celery.backends.base", "postroom.celery.worker"),
     *("postroom.celery.lifecycle", "postroom.cli.dead", "postroom.cli.search", "postroom.cli.erase"),
@@ -49,26 +47,21 @@ class Outcome(Struct):
 
 
 def run(short: bool = False, seed: int | None = None, seconds: float | None = None) -> Result:
-    """Begins rounds for so many ``seconds``, with ``seed`` and the seeds that follow it. A seed without seconds is
-    one round, and so is the short form. Ten failed rounds end the run."""
-    if seconds is None:
-        seconds = 0.0 if short or seed is not None else SECONDS
-    first, began = random.randrange(10**9) if seed is None else seed, time.monotonic()
+    """Plays a round for each of the ``Seeds``."""
+    seeds = Seeds(short, seed, seconds, SECONDS)
+    began = time.monotonic()
     counts: Counter[str] = Counter()
-    failed: dict[int, list[str]] = {}
-    for each in itertools.count(first):
+    for each in seeds:
         outcome = play_round(draw(each))
         counts.update(outcome.counts, rounds=1)
         if outcome.broken:
             print(outcome.report, file=sys.stderr, flush=True)
-            failed[each] = outcome.broken
-        if time.monotonic() >= began + seconds or len(failed) >= MOST_FAILURES:
-            break
+            seeds.failed[each] = outcome.broken
     minutes = (time.monotonic() - began) / 60
     result = Result("simulation")
-    result.note(first_seed=first, **counts, faults_a_minute=round(counts["faults"] / minutes))
-    result.note(last_trace=outcome.trace, failed_seeds=failed)
-    result.at_most("failed_rounds", len(failed), 0)
+    result.note(first_seed=seeds.first, **counts, faults_a_minute=round(counts["faults"] / minutes))
+    result.note(last_trace=outcome.trace, failed_seeds=seeds.failed)
+    result.at_most("failed_rounds", len(seeds.failed), 0)
     return result
 
 
