@@ -165,9 +165,11 @@ class MetricsWriter:
 
     def _take(self, now: float, backlog: dict[str, Backlog]) -> None:
         if (record := self._metrics.take_counts(backlog, now)) is not None:
-            if len(msgspec.json.encode(record)) > 55 * BYTES_A_SECOND:
+            body = msgspec.json.encode(record)
+            if len(body) > 55 * BYTES_A_SECOND:
                 record.timings = {}  # coarser percentiles are better than a record that delays the next one
-            message = Message(new_id(), msgspec.json.encode(record), {}, time.time())
+                body = msgspec.json.encode(record)
+            message = Message(new_id(), body, {}, time.time())
             self._waiting.append(message)
             self._free_at = time.monotonic() + len(message.body) / BYTES_A_SECOND
 

@@ -82,7 +82,7 @@ class OrphanReporter:
         self._reported: dict[Mark, Detached] = {}
         self._reported_at = -math.inf
         self._orphaned: list[str] = []  # not reported yet
-        self._problem = ""
+        self._failing = False
 
     def received(self, orphans: list[InFlightEvent]) -> None:
         """Reports that these deliveries are orphans, in case this consumer loses them before it has their verdict."""
@@ -140,12 +140,12 @@ class OrphanReporter:
         try:
             await asyncio.to_thread(self._broker.publish, STREAM, [message], 0, PUBLISH_TIMEOUT)
         except PostroomError as error:
-            if not self._problem:
+            if not self._failing:
                 text = "the stream %s cannot be written, so other consumers may take this one's tasks for lost: %s"
                 log.warning(text, STREAM, error)
-            self._problem = str(error)
+            self._failing = True
             return False
-        self._problem = ""
+        self._failing = False
         return True
 
 
