@@ -20,7 +20,7 @@ from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.extend import Broker, Extension, Figures, assignments, current
 
 from .compatibility import Group, Support
-from .publishing import LOCKING_BASES
+from .publishing import joins_by_default
 from .queues import priorities
 from .usage import Use, not_honoured, own_tasks
 
@@ -172,7 +172,7 @@ def _pickle(app: Celery) -> Iterator[Finding]:
         if any(name in (app.conf[setting] or ()) for name in PICKLE):
             yield Finding.warning(
                 ABOUT,
-                f"{setting} allows pickle, so whoever can write to {store} can run any code in each process that "
+                f"{setting} allows pickle, so anyone who can write to {store} can run any code in each process that "
                 f"{victims}. If that is your database, an SQL injection is enough",
                 f"serialize with JSON, and remove pickle from {setting} once nothing pickled is left",
             )
@@ -186,7 +186,7 @@ def _side_effects(app: Celery) -> Iterator[Finding]:
     classes = {
         f"{base.__module__}.{base.__name__}"
         for task in own_tasks(app)
-        if not hasattr(task, "outbox") and LOCKING_BASES.isdisjoint(base.__module__ for base in type(task).__mro__)
+        if not hasattr(task, "outbox") and joins_by_default(task)
         for base in type(task).__mro__
         if vars(base).keys() & {"apply_async", "delay"} and not base.__module__.startswith("celery.")
     }

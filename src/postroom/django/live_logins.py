@@ -94,7 +94,7 @@ def _revoke(user: object, session: str = "") -> None:
     """Revokes the tokens of a session, or all of the user's if the session has no name. A failure is only logged,
     because it is no reason to stay logged in."""
     try:
-        with transaction.atomic():  # so that it waits in the outbox while the broker is away
+        with transaction.atomic():  # so that it waits in the outbox while the broker is unavailable
             if session:
                 revoke_session(user, session)
             else:
