@@ -99,7 +99,7 @@ def snooze(event: Act) -> None:
 
 
 def snooze_for_long(event: Act) -> None:
-    raise Retry("not yet", after=300)
+    raise Retry("not yet", after=event.get("seconds", 300))
 
 
 def fail_for_long(event: Act) -> None:

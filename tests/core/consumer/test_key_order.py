@@ -210,3 +210,11 @@ def test_an_event_is_cancelled_that_waits_for_another_of_its_key(stage: Stage) -
     stage.open_gate()
     stage.until(lambda: "a-3" in stage.ns() and stage.empty("ordered_threads"))
     assert ends(stage, "a") == [0, 1, 3]
+
+
+def test_the_log_shows_the_shortened_delay_of_a_retry_in_place(simulated: SimulatedStage) -> None:
+    simulated.broker.declare("ordered", keys=True)
+    publish(simulated, "ordered", "a", {"do": "snooze for long", "seconds": 900})
+    simulated.consumer("--queue", "ordered", app=APP)
+    simulated.until(lambda: "runs again in" in simulated.log())
+    assert "runs again in 600 s" in simulated.log()

@@ -215,7 +215,7 @@ class Settlement:
             else:
                 self._log.verdict(delivery, verdict)
         elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
-            self._log.retry_requested(delivery, failed.after, failed.error, failed.seconds)
+            self._log.retry_requested(delivery, verdict.delay, failed.error, failed.seconds)
         else:
             its_own = failed.kind is FailureKind.BURY  # a deliberate burial does not count as a failure
             self._log.verdict(delivery, verdict, failed.seconds, "" if its_own else failed.traceback, failed.error)
