@@ -183,3 +183,22 @@ def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
     simulated.publish("hurried", {"do": "swallow"}, {"n": "next"})
     pooled(simulated, "--grace", "3600", "--kill-after", "0.2")
     simulated.until(lambda: simulated.ns() == ["next"])
+
+
+@pytest.mark.parametrize("timeout", [2, 10])
+def test_an_event_is_not_buried_because_another_holds_the_gil(simulated, timeout):
+    simulated.publish("first", {"do": "wait", "seconds": 1.5, "n": "neighbour"}, headers={h.TIMEOUT: 2})
+    (stuck,) = simulated.publish("first", {"do": "in C", "n": "stuck"}, headers={h.TIMEOUT: timeout})
+    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "1")
+    simulated.until(lambda: simulated.dead("first") and simulated.empty("first"))
+    assert simulated.reasons("first").keys() == {stuck}
+    assert "killed at its hard time limit" in simulated.reasons("first")[stuck]
+    assert simulated.ns("begin").count("neighbour") == 2
+    assert simulated.ns() == ["neighbour"]
+
+
+def test_events_that_hang_without_the_gil_are_blamed_at_once(simulated):
+    simulated.publish("first", {"do": "swallow", "n": 1}, {"do": "swallow", "n": 2}, headers={h.TIMEOUT: 2})
+    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "1")
+    simulated.until(lambda: len(simulated.dead("first")) == 2)
+    assert sorted(simulated.ns("begin")) == [1, 2]

@@ -125,6 +125,8 @@ class ExecutorProcess:
         self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
         self._silent_checks = 0
+        self._late: set[InFlightEvent] = set()  # events that were past their soft limit at the last report of stacks
+        self._awaits_stacks = False
         self._dump_by_signal: asyncio.TimerHandle | None = None
         self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
         self.pid = 0  # unknown until a forked executor has sent it
@@ -294,6 +296,15 @@ class ExecutorProcess:
         self._scoreboard.interrupt(busy.slot, busy.since, CANCELLED if reason is None else reason)
         self.signal(SOFT_LIMIT)
         self.send(Interrupted())
+        if busy.past_limit >= 0 and event not in self._late and not self._awaits_stacks:
+            self._awaits_stacks = True
+            self.send(GetStacks(dump=False))  # ``blocked`` needs a sign of life
+
+    def blocked(self) -> set[InFlightEvent]:
+        """Returns the running events that may be ``overdue`` only because another one holds the GIL: the executor has
+        not answered since their soft limit."""
+        running = {event for slot in self.running() for event in slot if event.cancelled is None}
+        return (running & self.overdue) - self._late
 
     def dump_stacks(self) -> None:
         """Makes the executor write the stacks of all threads to stderr, by a signal if it does not answer in time."""
@@ -321,6 +332,8 @@ class ExecutorProcess:
             self._dump_by_signal.cancel()
             self._dump_by_signal = None
         self._silent_checks = 0
+        self._awaits_stacks = False
+        self._late = {busy.event for busy in self.busy() if busy.past_limit >= 0}
         self._stacks = {self.events[place]: stack for place, stack in stacks.items() if place in self.events}
 
     def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:

@@ -81,7 +81,8 @@ class Quarantine:
             self.open()  # the events that were running will run again, alone
         on_loop = {event: event.delivery.queue for slot in running for event in slot if executor.is_async(event)}
         # The events in ``lost`` count as running, because any of them may be the culprit.
-        guilty, groups = blame([] if is_cut_off else running, list(executor.overdue), on_loop)
+        guilty, groups = blame([] if is_cut_off else running, list(executor.overdue - executor.blocked()), on_loop)
+        groups.sort(key=executor.overdue.isdisjoint)  # the likeliest culprits run first
         guilty = [event for event in guilty if event not in lost]
         groups = [group for group in groups if group[0] not in lost]
         for event in guilty:
