@@ -339,6 +339,29 @@ def test_fields_that_a_subclass_adds_to_a_model_inside_are_not_stored() -> None:
     assert b"hello" in Codec(list[Open]).encode("q", [Note(text="hello")])
 
 
+@pytest.mark.parametrize("shape", ["set", "set for a list", "dict for a model", "converted key"])
+def test_fields_that_a_subclass_adds_are_not_stored_in_other_containers(shape: str) -> None:
+    class User(pydantic.BaseModel, frozen=True):
+        name: str
+
+    class NewUser(User, frozen=True):
+        password: str
+
+    class Team(pydantic.BaseModel):
+        owner: User
+
+    user, new = User(name="Ada"), NewUser(name="Ada", password="secret")
+    kind, sent, arriving = {
+        "set": (set[User], {new}, {user}),
+        "set for a list": (list[User], {new}, [user]),
+        "dict for a model": (list[Team], [{"owner": new}], [Team(owner=user)]),
+        "converted key": (dict[str, User], {1: new}, {"1": user}),
+    }[shape]
+    body = Codec(kind).encode("q", sent)
+    assert b"secret" not in body
+    assert Codec(kind).decode(body) == arriving
+
+
 def nested(levels: int, leaf: object = None) -> object:
     for _ in range(levels):
         leaf = [leaf]

@@ -182,10 +182,19 @@ def _as_declared(sent: Any, arriving: Any) -> Any:
     payload after decoding. The worker would not get those fields, and they may be secret, like the password that a
     ``UserCreate`` adds to a ``UserBase``."""
     if isinstance(sent, dict) and isinstance(arriving, dict):
-        return {key: _as_declared(each, arriving.get(key)) for key, each in sent.items()}
-    if isinstance(sent, list | tuple) and isinstance(arriving, list | tuple) and len(sent) == len(arriving):
-        return list(map(_as_declared, sent, arriving))
+        return {
+            key: _as_declared(each, arriving.get(key if key in arriving else str(key))) for key, each in sent.items()
+        }
+    if isinstance(sent, list | tuple | set | frozenset):
+        if isinstance(arriving, list | tuple) and len(sent) == len(arriving):
+            return list(map(_as_declared, sent, arriving))
+        if isinstance(arriving, set | frozenset) and len(set(map(type, arriving))) == 1:
+            # A set has lost the order, so one item stands for all: one that keeps extra fields, if any does.
+            item = max(arriving, key=lambda each: bool(getattr(each, "model_extra", None)))
+            return [_as_declared(each, item) for each in sent] if is_pydantic(type(item)) else sent
     model = type(arriving)
+    if isinstance(sent, dict) and is_pydantic(model):
+        return _as_declared(sent, vars(arriving))
     if is_pydantic(model) and model in type(sent).__mro__[1:] and not arriving.model_extra:
         return model.model_construct(**{name: getattr(sent, name) for name in model.model_fields})
     return sent
