@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from typing import get_args
 
+import pydantic
 import pytest
 
 from postroom import (
@@ -102,6 +103,21 @@ def test_an_event_whose_result_is_too_large_is_done(postroom: Room, caplog: pyte
     assert event_status("exports", large).state == "ready"
     postroom.drain()
     assert event_status("exports", large) == EventStatus("done", result="x")
+
+
+def test_an_event_whose_result_is_too_deep_for_pydantic_is_done(postroom: Room) -> None:
+    class Tree(pydantic.BaseModel):
+        branches: object
+
+    branches: list[object] = []
+    for _ in range(300):
+        branches = [branches]
+    assign_queue(Queue("trees", int), keep_results=3600)(lambda _: Tree(branches=branches))
+    event_id = queue_json_publish("trees", 1)
+    postroom.drain()
+    status = event_status("trees", event_id)
+    assert (status.state, status.result) == ("done", None)
+    assert "nested too deeply" in status.error
 
 
 _seen: list[EventStatus] = []

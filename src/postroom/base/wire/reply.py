@@ -51,7 +51,13 @@ def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
 def _model(value: Any) -> msgspec.Raw:
     if not hasattr(value, "model_dump_json"):  # a pydantic model, which msgspec does not know
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
-    return msgspec.Raw(value.model_dump_json())
+    try:
+        return msgspec.Raw(value.model_dump_json())
+    except ValueError as error:
+        # pydantic has no exception class for a model that is nested too deeply or contains itself.
+        if "depth exceeded" in str(error) or "Circular reference detected" in str(error):
+            raise RecursionError from error
+        raise
 
 
 def of_error(error: str, text: str) -> Reply:
