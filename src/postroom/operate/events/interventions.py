@@ -1,11 +1,9 @@
 """Stops running events, and runs delayed ones now. All functions raise BrokerError."""
 
-from postroom.base.wire.headers import was_rescheduled
-from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling, Unconfirmed
 
-from .retries import is_retry
+from .retries import awaits_retry
 
 
 def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
@@ -25,8 +23,3 @@ def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:
 def retry_failed_events(broker: Broker, queue: str) -> int:
     """Makes a queue's delayed events due now if they have failed or limits have postponed them. Returns how many."""
     return broker.make_due(queue, awaits_retry)
-
-
-def awaits_retry(message: Message) -> bool:
-    """Returns whether a delayed event has failed, is a Celery task's retry, or was postponed by limits."""
-    return was_rescheduled(message.headers) or is_retry(message.headers, message.body)

@@ -4,7 +4,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Headers
+from postroom.base.wire.message import Headers, Message
 
 
 class _TaskHeaders(Struct):
@@ -27,3 +27,8 @@ def is_retry(headers: Headers, body: bytes) -> bool:
         return h.NAME in headers and msgspec.json.decode(body, type=_RetriedTask).headers.retries > 0
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
+
+
+def awaits_retry(message: Message) -> bool:
+    """Returns whether a delayed event has failed, is a Celery task's retry, or was postponed by limits."""
+    return h.was_rescheduled(message.headers) or is_retry(message.headers, message.body)

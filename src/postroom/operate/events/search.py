@@ -30,8 +30,8 @@ from postroom.operate.queue_names import known_queues
 
 from . import flows
 from .contents import in_attempt, mark
-from .interventions import awaits_retry
 from .outbox import read_outboxes
+from .retries import awaits_retry
 
 SEARCH_STATES: Final = tuple(
     map(str, (EventState.READY, EventState.DELAYED, EventState.RUNNING, "finished", EventState.DEAD, "flow"))
