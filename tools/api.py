@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import griffe
+from pymdownx.slugs import slugify
 
 REFERENCE = Path(__file__).parent.parent / "docs" / "reference"
 
@@ -32,7 +33,7 @@ ALIASES = {"QueueLike": "Queue | Job | str", "Pause": "float | timedelta | datet
 def directives(page: str) -> dict[str, str]:
     """Returns the anchor of each directive's heading, by the directive's path."""
     found = re.findall(r"^### (.+)\n\n::: (\S+)", (REFERENCE / page).read_text("utf-8"), re.MULTILINE)
-    return {path: re.sub(r"[^\w ]", "", heading).lower().replace(" ", "-") for heading, path in found}
+    return {path: slugify(case="lower")(heading, "-") for heading, path in found}  # as in mkdocs.yml
 
 
 class PublicNames(griffe.Extension):
