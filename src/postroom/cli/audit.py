@@ -6,6 +6,7 @@ it is still made, and a warning says so.
 Each JSON object has ``id``, ``at``, ``who``, ``via``, ``host``, ``action``, ``queue``, ``what`` and ``reason``.
 """
 
+import sys
 from typing import Any
 
 from postroom.base.formatting import moment, span
@@ -27,14 +28,17 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    entries = audit_entries(broker, args.n, args.name)[::-1]
+    latest = audit_entries(broker, args.n + 1, args.name)
+    entries = latest[: args.n][::-1]
     if args.json:
         for entry in entries:
             show(json_line(entry))
-        return
-    rows = [
-        [moment(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", each.what, each.reason))]
-        for each in entries
-    ]
-    shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
-    show(shown or f"no change is recorded in the last {span(audit_retention(broker))}")
+    else:
+        rows = [
+            [moment(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", each.what, each.reason))]
+            for each in entries
+        ]
+        shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
+        show(shown or f"no change is recorded in the last {span(audit_retention(broker))}")
+    if len(latest) > args.n:
+        show("there are older changes; -n N shows more", file=sys.stderr if args.json else sys.stdout)

@@ -36,3 +36,13 @@ def test_a_change_that_cannot_be_recorded_is_logged(tmp_path: Path, caplog: pyte
         audit.record_change(broker, audit.Actor("grace", "command"), "pause", "mails", "paused mails")
     broker.close()
     assert "grace has paused mails, but the audit log could not record it" in caplog.text
+
+
+def test_the_command_says_when_it_omits_older_changes(local: Project) -> None:
+    local.ok("pause", local.invites)
+    local.ok("resume", local.invites)
+    hint = "there are older changes; -n N shows more\n"
+    assert hint not in local.ok("audit", "-n", "2")
+    assert local.ok("audit", "-n", "1").endswith(hint)
+    result = local.command("audit", "-n", "1", "--json")
+    assert (json.loads(result.out)["action"], result.err) == ("resume", hint)

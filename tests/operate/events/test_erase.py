@@ -20,11 +20,14 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import EventState
 from postroom.brokers.connect import connect
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.recorder import MAX_PAYLOAD_BYTES
 from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError
 from postroom.extensions.flows.searched_rows import kept_rows
+from postroom.operate.events.contents import in_attempt
 from postroom.operate.events.erase import erase_value
 from postroom.operate.events.search import SearchQuery, search_events
 from postroom.testing.room import Room
@@ -275,3 +278,31 @@ def test_it_says_that_a_field_does_not_match_a_positional_argument(tmp_path: Pat
         its.publish(shop.invites, [Message(new_id(), b'{"args":[4711],"kwargs":{}}', {}, time.time())], 0, PATIENCE)
     assert "Positional arguments" in shop.ok("erase", "user_id=4711", "--yes")
     assert sum(json.loads(shop.ok("erase", "args=4711", "--yes", "--json"))["erased"].values()) == 1
+
+
+def test_a_field_is_erased_from_a_payload_that_the_history_has_truncated(local: Project) -> None:
+    queues = local.folder / "shop" / "queues.py"
+    queues.write_text(queues.read_text().replace("max_attempts=1", "keep_details=True"))
+    with closing(connect(local.broker)) as its:
+        bodies = [json.dumps({"team": team, "email": "x" * MAX_PAYLOAD_BYTES}).encode() for team in (7, 78)]
+        its.publish(local.invites, [Message(new_id(), body, {}, time.time()) for body in bodies], 0, PATIENCE)
+        local.prelude = PATIENT_FLUSH
+        local.consume_until(lambda: local.empty(local.invites))
+        local.ok("erase", "team=7", "--yes")
+        assert [each.payload[:11] for each in store_of(its).find() if each.payload] == [b'{"team": 78']
+
+
+@pytest.mark.parametrize("ensure_ascii", [False, True])
+def test_a_field_matches_exactly_wherever_its_payload_is_truncated(ensure_ascii: bool) -> None:
+    data = {
+        "user": {"id": 7},
+        "to": '<ada@example.com> ë😀😀\\u"]},',
+        "rows": [{"n": 78}, [], {"n": "78"}, "a", None],
+    }
+    tail = json.dumps(data, ensure_ascii=ensure_ascii).encode()
+    for length in range(tail.index(b"}") + 1, len(tail) + 1):
+        attempt = RecordedAttempt("orders", "one", 1.0, 0.1, "consumed")
+        attempt.payload = tail[:length].rjust(MAX_PAYLOAD_BYTES)
+        assert in_attempt(Value("user.id=7"), attempt), tail[:length]
+        assert in_attempt(Value("to=ada@example.com"), attempt) == (b">" in attempt.payload), tail[:length]
+        assert not in_attempt(Value("n=7"), attempt), tail[:length]

@@ -1,5 +1,6 @@
 """Finds a value in a recorded attempt, and tells an event from a later one with the same id."""
 
+import re
 from hashlib import blake2b
 from typing import Final
 
@@ -8,21 +9,56 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.recorder import MAX_PAYLOAD_BYTES
 
 FINGERPRINT_SIZE: Final = 8
+
+_JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*(")?|[][{},]')
+_SPLIT_ESCAPE: Final = re.compile(r"(\\\\)|(?:\\u[dD][89abAB]\w\w)?\\(?:u\w{0,4})?\Z")
 
 
 def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
     """Returns whether the history has the value in an attempt's fields, payload, error, log or steps."""
     return (
         any(value.in_field(path, text) for path, texts in attempt.fields.items() for text in texts)
-        or (attempt.payload is not None and value.in_json(attempt.payload))
+        or (attempt.payload is not None and _in_payload(value, attempt.payload))
         or value.in_text(attempt.error)
         or value.in_traceback(attempt.traceback)
         or any(value.in_text(line.text) for line in attempt.log)
         or value.in_text(attempt.step)
         or any(_in_step(value, step) for step in attempt.timeline)
     )
+
+
+def _in_payload(value: Value, payload: bytes) -> bool:
+    if value.in_json(payload):
+        return True
+    # The recorder truncates a long payload, and fields can only be found in valid JSON.
+    if not value.path or len(payload) < MAX_PAYLOAD_BYTES or value.clue.encode() not in payload.lower():
+        return False
+    return value.in_json(_completed(payload.decode(errors="ignore")).encode())
+
+
+def _completed(text: str) -> str:
+    """Turns truncated JSON into valid JSON. A value that was cut must not match as a whole, so such a number is
+    dropped, and such a string gets a trailing underscore."""
+    closers: list[str] = []
+    end, previous, rest = 0, "", ""
+    for token in _JSON_TOKEN.finditer(text):
+        kind = token[0][0]
+        if kind in "[{":
+            closers.append("]" if kind == "[" else "}")
+        elif kind in "]}":
+            del closers[-1:]
+        is_key = kind == '"' and previous != '"' and closers[-1:] == ["}"]
+        if kind == ",":
+            end = token.start()
+        elif kind == '"' and not is_key and not token[1]:
+            end, rest = token.start(), _SPLIT_ESCAPE.sub(r"\1", text[token.start() :]) + '_"'
+        elif not is_key:
+            end = token.end()
+        previous = kind
+    return text[:end] + rest + "".join(reversed(closers))
 
 
 def _in_step(value: Value, step: RecordedStep) -> bool:
