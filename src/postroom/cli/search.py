@@ -80,6 +80,8 @@ def run(args: Any) -> int:
     status 1 if the user does not confirm the action."""
     if args.action and not (args.text.strip() or args.queue or args.name):
         raise UsageError(f"which events? --{args.action} needs a TEXT, --queue Q or --name NAME")
+    if (args.outcome or args.release) and args.state and "finished" not in args.state:
+        raise UsageError("--outcome and --release find only finished attempts: leave them out, or leave out --state")
     broker = broker_for(args)
     if args.queue:
         require_queue(broker, args.queue)

@@ -220,3 +220,12 @@ def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path
 def test_a_peek_that_finds_nothing_mentions_delayed_events(tmp_path: Path) -> None:
     project = Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
     assert "--delayed" in project.ok("peek", project.invites)
+
+
+@pytest.mark.parametrize("option", ["--outcome=failed", "--release=1.0"])
+def test_a_filter_for_finished_attempts_does_not_override_the_state(local: Project, option: str) -> None:
+    local.ok("declare", local.invites)
+    result = local.command("search", option, "--state=dead")
+    assert (result.status, result.out) == (2, "")
+    assert "only finished attempts" in result.err
+    local.ok("search", option, "--state=finished")
