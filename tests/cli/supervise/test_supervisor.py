@@ -194,3 +194,19 @@ def test_programs_that_cannot_be_meant_are_refused(local: Project) -> None:
         result = local.command("run")
         assert result.status == 1
         assert "programs from configure()" in result.err
+
+
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
+    local: Project, run: Callable[..., Running], send: Callable[[int, int], None]
+) -> None:
+    (local.folder / "slow.py").write_text(
+        "import os, time\nparent = os.getppid()\nprint('importing in', os.getpid(), flush=True)\n"
+        "while os.getppid() == parent:\n    time.sleep(0.01)\n"
+    )
+    running = run("--app", "slow")
+    importer = int(running.until(r"importing in (\d+)\n")[1])
+    send(running.process.pid, signal.SIGINT)
+    running.process.wait(PATIENCE)
+    assert all_gone([importer])
+    assert "Traceback" not in running.printed()

@@ -4,6 +4,7 @@ The application is imported in a process of its own. So the supervisor stays sma
 """
 
 import os
+import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -88,4 +89,5 @@ def _folders(base_dir: str) -> list[str]:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C reaches this process too, and must print no traceback.
     _answer(int(sys.argv[1]), sys.argv[2])
