@@ -57,3 +57,25 @@ def test_help_explains_a_state(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == explained
     assert main(["help", "stuk"]) == 2
     assert "did you mean 'stuck'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("words", [["nonesuch"], ["--dead=-1"], ["--cron=-", "--cron-read=-"], ["queues", "\udcff"]])
+def test_wrong_usage_of_a_check_is_unknown_to_nagios(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check", *words]) == 3
+    assert capsys.readouterr().err
+
+
+def test_ctrl_c_during_the_import_of_a_subcommand_prints_nothing() -> None:
+    code = """
+import signal, sys
+from postroom.cli.main import main
+
+def interrupt(event, arguments):
+    if event == "import" and arguments[0] == "postroom.cli.input":
+        signal.raise_signal(signal.SIGINT)
+
+sys.addaudithook(interrupt)
+sys.exit(main(["queues", "--help"]))
+"""
+    done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (130, "")

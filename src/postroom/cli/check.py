@@ -1,6 +1,6 @@
 """Lists all problems, or checks consumers, queues, workers, the outbox or live servers, as a Nagios plugin.
 
-The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL or wrong usage, and 3 for UNKNOWN. The first line has the
+The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL, and 3 for UNKNOWN or wrong usage. The first line has the
 performance data. A message names the queue, the problem, the state in brackets, and the command to run next. The
 cause may follow, indented.
 

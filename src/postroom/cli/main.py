@@ -27,13 +27,15 @@ def main(argv: list[str] | None = None, **provided: object) -> int:
     """Runs the command ``argv``, by default that of this process, and returns its exit status. ``provided`` is added
     to the parsed arguments: it is what subcommands need from the packages above this one.
 
-    0: done. 1: failed; one line on stderr says why and what to do. 2: wrong usage. 130: interrupted.
-    141: the pipe of the output was closed.
+    0: done. 1: failed; one line on stderr says why and what to do. 2: wrong usage (3 for ``check``).
+    130: interrupted. 141: the pipe of the output was closed.
     """
     try:
         status = _dispatch(sys.argv[1:] if argv is None else argv, provided)
         if sys.stdout is not None:
             sys.stdout.flush()
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
     except BrokenPipeError:
         # The reader, such as `head`, has ended.
         _discard_output()
@@ -65,7 +67,7 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
     for word in words:
         if not is_text(word):
             wrong = f"the argument {masked(word)!a} is not valid UTF-8: correct it, or your terminal's locale"
-            return _complain(wrong, 2)
+            return _complain(wrong, _usage_status(name))
     verb = verb_module(name)
     from .input import Parser
 
@@ -76,8 +78,13 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
     try:
         args = parser.parse_intermixed_args(words[1:])
     except SystemExit as parsed:
-        return int(parsed.code or 0)
+        return _usage_status(name) if parsed.code else 0
     return run_verb(verb, args)
+
+
+def _usage_status(name: str) -> int:
+    """Returns a subcommand's exit status for wrong usage. Nagios reads 2 as CRITICAL, and 3 as UNKNOWN."""
+    return 3 if name == "check" else 2
 
 
 def verb_module(name: str) -> ModuleType:
@@ -102,8 +109,7 @@ def add_broker_argument(parser: Any) -> None:
 
 def run_verb(verb: ModuleType, args: Any) -> int:
     """Runs a subcommand and returns its exit status. Prints Postroom's own errors and usage errors as one line on
-    stderr; Ctrl-C gives 128 plus the signal. First it replaces closed standard
-    streams, and makes the output escape what it cannot encode."""
+    stderr. First it replaces closed standard streams, and makes the output escape what it cannot encode."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed, as by >&-: a file that is opened later would get what is printed
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123
@@ -119,9 +125,7 @@ def run_verb(verb: ModuleType, args: Any) -> int:
     except PostroomError as error:
         return _complain(str(error), 1)
     except UsageError as error:
-        return _complain(str(error), 2)
-    except KeyboardInterrupt:
-        return 128 + signal.SIGINT
+        return _complain(str(error), _usage_status(args.verb))
     except OSError as error:
         if error.errno in (errno.EMFILE, errno.ENFILE):
             return _complain("this process may not open as many files as it needs: raise the limit (ulimit -n)", 1)

@@ -139,7 +139,7 @@ def test_two_applications_on_one_server_share_no_name(local: Project) -> None:
     """Otherwise the files of the second would replace those of the first, and its workers."""
     add_queue(local, "kettles", ", dedicated=True")
     shutil.copytree(local.folder / "shop", local.folder / "cellar" / "wine")
-    for output, count in (("supervisor", 6), ("systemd", 3), ("cron", 3), ("nagios", 7), ("prometheus", 4)):
+    for output, count in (("supervisor", 6), ("systemd", 3), ("cron", 4), ("nagios", 9), ("prometheus", 4)):
         one, other = (set(NAMES.findall(local.ok("deploy", output, "--app", app))) for app in ("shop", "cellar.wine"))
         assert len(one) == count, one
         assert {name.replace("postroom-shop", "postroom-cellar-wine") for name in one} == other
@@ -328,8 +328,8 @@ def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Pat
 
 def test_cron_lines_write_the_state_files(local: Project, tmp_path: Path) -> None:
     lines = [line for line in local.ok("deploy", "cron", "--user", "nobody").splitlines() if line.startswith("*")]
-    assert len(lines) == 2
-    for line, check in zip(lines, ("worker", "queues"), strict=True):
+    assert len(lines) == 3
+    for line, check in zip(lines, ("worker", "queues", "problems"), strict=True):
         found = re.fullmatch(r"\* \* \* \* \* nobody (.+)", line)
         assert found is not None
         words = shlex.split(found[1])
@@ -369,7 +369,7 @@ def test_nagios_accepts_it(local: Project, nagios: None, tmp_path: Path) -> None
     accepted = subprocess.run(["nagios4", "-v", str(config)], capture_output=True, text=True, check=False)
     assert accepted.returncode == 0, accepted.stdout
     assert "Total Warnings: 0" in accepted.stdout, accepted.stdout
-    assert "Checked 4 services" in accepted.stdout, accepted.stdout
+    assert "Checked 6 services" in accepted.stdout, accepted.stdout
 
 
 def nagios_folder(project: Project, folder: Path) -> Path:
@@ -390,7 +390,7 @@ def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_pat
     (folder / "postroom.cfg").write_text(command)
 
     def cron() -> None:
-        for check in ("worker", "queues"):
+        for check in ("worker", "queues", "problems"):
             local.command("check", check, "--cron", str(folder / check))
 
     cron()

@@ -103,7 +103,7 @@ def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
     assert re.search(r"the oldest for \d\d s, above 30 s \[outbox-late\]; next: postroom doctor", result.out)
     assert sees(shop, "--critical", "40").status == 2
     assert sees(shop, "--warning", "110").status == 0
-    assert shop.command("check", "outbox", "--warning", "60", "--critical", "40").status == 2
+    assert shop.command("check", "outbox", "--warning", "60", "--critical", "40").status == 3
 
 
 def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
@@ -279,7 +279,7 @@ def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> N
         ["nagios4", "-v", str(nagios_folder(shop, folder))], capture_output=True, text=True, check=False
     )
     assert accepted.returncode == 0, accepted.stdout
-    assert "Checked 3 services" in accepted.stdout, accepted.stdout
+    assert "Checked 4 services" in accepted.stdout, accepted.stdout
 
 
 def test_supervisord_runs_the_relay(shop: Shop, supervisor: None) -> None:

@@ -104,7 +104,8 @@ class Plan(Programs):
 
     def checks(self) -> list[str]:
         """Returns the names of the checks that must run regularly, each an argument of ``postroom check``."""
-        return ["worker", "queues", *(["outbox"] if self.outbox else []), *(["live"] if self.live else [])]
+        optional = [*(["outbox"] if self.outbox else []), *(["live"] if self.live else [])]
+        return ["worker", "queues", "problems", *optional]
 
     def results(self) -> str:
         return f"/var/lib/{self.name}"
