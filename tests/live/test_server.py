@@ -14,6 +14,7 @@ import pytest
 from postroom import asend_event
 from postroom.base.wire.message import Message, new_id
 from postroom.core.publish.publish import deliver
+from postroom.core.runtime import runtime
 from postroom.live import revoke
 from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
@@ -177,6 +178,7 @@ def test_a_user_object_is_revoked_by_its_id(start: Start, end: Callable[[object]
         "3": SimpleNamespace(get_id=lambda: "3"),
         "4": Decimal(4),
         "namespace(id=6)": SimpleNamespace(id=6),  # as page.token names it
+        "namespace(number=8)": SimpleNamespace(number=8),
         "ada": {"username": "ada"},
         str(UUID(int=5)): UUID(int=5),
     }
@@ -192,6 +194,24 @@ def test_a_user_object_is_revoked_by_its_id(start: Start, end: Callable[[object]
                     await take(client, 1)
 
     asyncio.run(listen())
+
+
+@pytest.mark.parametrize("user", [SimpleNamespace(id=6, password="hushhush"), {"number": 6, "password": "hushhush"}])
+def test_a_revocation_keeps_the_fields_of_a_user_out_of_the_stream(broker_url: str, user: object) -> None:
+    first = runtime.broker().newest(REVOKED).offset
+    revoke(user)
+    revoke_session(user, "laptop")
+    revoke(Decimal(4))  # an id of any type stays readable for live servers of earlier releases
+
+    async def read() -> bytes:
+        reader, bodies = await asyncio.to_thread(runtime.broker().reader, REVOKED, first), b""
+        async with asyncio.timeout(PATIENCE):
+            while not bodies.endswith(b'"4"'):
+                bodies += b"".join(entry.message.body for entry in await reader.read())
+        await reader.close()
+        return bodies
+
+    assert b"hushhush" not in asyncio.run(read())
 
 
 def test_the_end_of_a_session_leaves_the_users_other_sessions_connected(start: Start) -> None:

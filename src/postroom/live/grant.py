@@ -14,7 +14,6 @@ from postroom.extend import settings
 
 from .page import rights
 from .token import COOKIE, LIFETIME, binding_cookie, issue
-from .users import find_id
 
 LEASE: Final = 300.0
 """Seconds for which a page's token is valid. The application checks the login at each renewal, so this is the longest
@@ -40,14 +39,6 @@ class Grant(Struct, frozen=True):
     since: float
     session: str = ""
     login_lasts: float = LIFETIME
-
-    @classmethod
-    def for_user(cls, secret: str, user: object, audiences: list[str], queues: list[str], since: float) -> "Grant":
-        """Returns a grant for one of the application's user objects. Raises PostroomError if it has no id."""
-        found = find_id(user)
-        if not found:
-            raise PostroomError(f"live events need the id of this {type(user).__name__}: give it an attribute id")
-        return cls(secret, found, audiences, queues, since)
 
     def __repr__(self) -> str:
         return f"<Grant for user {self.user!r}>"  # without the secret

@@ -62,6 +62,11 @@ MODULE: Final = Path(__file__).parents[1] / "django" / "static" / "postroom" / "
 MODULE_HEADERS: Final = {"Cache-Control": "max-age=300", "Access-Control-Allow-Origin": "*"}
 
 
+def script() -> tuple[list[tuple[str, str]], bytes]:
+    """Returns the headers and the body of a response with live.js."""
+    return [("Content-Type", "text/javascript; charset=utf-8"), *MODULE_HEADERS.items()], MODULE.read_bytes()
+
+
 class Hub:
     """Reads from ``broker`` and serves browsers. ``secret`` signs their tokens. ``origins``: sites whose pages may
     connect, such as ``https://example.com``, beside those on the server's own host name."""

@@ -15,6 +15,7 @@ from postroom.extend import Broker
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED
 from .send import REVOKED
 from .token import LIFETIME, Claims
+from .users import DIGEST_PREFIX, digest
 
 log = logging.getLogger("postroom.live")
 
@@ -35,14 +36,16 @@ class Revocations:
         self._newest = newest
         self._changed = changed
         self._revoked: dict[Revoked, float] = {}  # tokens issued until then are void
+        self._has_digests = False  # most applications revoke by id, and need not hash each client's name
         self._known: dict[str, float] = {}  # the ids of the entries, and when they were appended
         self._renewed_before = 0.0  # all tokens issued until then must be renewed
 
     def void(self, claims: Claims) -> str:
         """Returns why this token is no longer valid; empty if it is valid."""
-        for revoked in (claims.user, (claims.user, claims.session)):
-            if claims.issued <= self._revoked.get(revoked, 0.0):
-                return TOKEN_REVOKED
+        for user in (claims.user, digest(claims.user)) if self._has_digests else (claims.user,):
+            for revoked in (user, (user, claims.session)):
+                if claims.issued <= self._revoked.get(revoked, 0.0):
+                    return TOKEN_REVOKED
         return TOKEN_EXPIRED if claims.issued <= self._renewed_before else ""
 
     async def read(self) -> StreamReader:
@@ -85,6 +88,7 @@ class Revocations:
                 continue
             with suppress(msgspec.DecodeError):  # the first entry names nobody
                 revoked = msgspec.json.decode(entry.message.body, type=Revoked)
+                self._has_digests |= DIGEST_PREFIX in str(revoked)
                 self._revoked[revoked] = max(appended, self._revoked.get(revoked, 0.0))
         oldest = time.time() - LIFETIME
         self._revoked = {revoked: moment for revoked, moment in self._revoked.items() if moment > oldest}

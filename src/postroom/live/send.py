@@ -12,7 +12,7 @@ from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, 
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import asend_messages, joins_at_call, refuse_async, send_messages
 
-from .users import names_in_tokens
+from .users import names_to_revoke
 
 EVENTS: Final = "live.stream"
 REVOKED: Final = "revoked.stream"
@@ -87,7 +87,7 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
     """
     if connection is None:
         refuse_on_a_loop("revoke", "asyncio.to_thread(revoke, …)")
-    bodies = [_codec(str).encode(REVOKED, name) for name in names_in_tokens(user)]
+    bodies = [_codec(str).encode(REVOKED, name) for name in names_to_revoke(user)]
     send_messages(
         REVOKED, [Message(new_id(), body, {}, time.time()) for body in bodies], 0, outbox, using, connection
     )
@@ -95,7 +95,7 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
 
 def revoke_session(user: object, session: str) -> None:
     """Revokes, as ``revoke`` does, only the tokens that were issued for this session."""
-    bodies = [_codec(list).encode(REVOKED, [name, session]) for name in names_in_tokens(user)]
+    bodies = [_codec(list).encode(REVOKED, [name, session]) for name in names_to_revoke(user)]
     send_messages(REVOKED, [Message(new_id(), body, {}, time.time()) for body in bodies])
 
 

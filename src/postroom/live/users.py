@@ -1,24 +1,47 @@
 """Identifies the application's users, so that tokens and revocations name them alike."""
 
+import hashlib
+import re
 from collections.abc import Mapping
+from typing import Final
 from uuid import UUID
 
-
-def find_id(user: object) -> str:
-    """Returns the first value among the user's ``pk``, ``id``, ``get_id`` and ``username``, or an empty string. Each
-    may be an attribute, a key or a method. A string, an integer or a UUID is its own id."""
-    if isinstance(user, str | int | UUID):
-        return str(user)
-    for name in ("pk", "id", "get_id", "username"):
-        field = user.get(name) if isinstance(user, Mapping) else getattr(user, name, None)
-        value = field() if callable(field) else field
-        if value not in (None, ""):
-            return str(value)
-    return ""
+DIGEST_PREFIX: Final = "sha256:"
 
 
-def names_in_tokens(user: object) -> list[str]:
-    """Returns the names that the user's tokens may have. A mount uses ``find_id``, whereas ``page.token`` uses the
-    ``pk`` or else the object's text."""
-    text = str(getattr(user, "pk", user))
-    return list(dict.fromkeys([find_id(user) or text, text]))
+class UserFields:
+    """Reads one of the application's users, which may be a model, a dict, or just a name or an id."""
+
+    def __init__(self, user: object) -> None:
+        self._user = user
+
+    def get(self, name: str) -> object:
+        """Returns the value of this attribute, key or method, or None."""
+        value = self._user.get(name) if isinstance(self._user, Mapping) else getattr(self._user, name, None)
+        return value() if callable(value) else value
+
+    def first(self, *names: str) -> str:
+        """Returns the first of these fields that has a value, or an empty string. A string, an integer or a UUID
+        stands for itself."""
+        if isinstance(self._user, str | int | UUID):
+            return str(self._user)
+        return next((str(value) for name in names if (value := self.get(name)) not in (None, "")), "")
+
+    def id(self) -> str:
+        """Returns the user's id, or an empty string."""
+        return self.first("pk", "id", "get_id", "username")
+
+
+def names_to_revoke(user: object) -> list[str]:
+    """Returns the names that revoke all of the user's tokens. A mount names a user by id, whereas ``page.token`` uses
+    the ``pk`` or else the object's text. That text may list fields such as the hash of a password, so it is replaced
+    by its digest unless it is a single word, as an ``ObjectId`` is."""
+    found, text = UserFields(user).id(), str(getattr(user, "pk", user))
+    if text != found and not re.fullmatch(r"[\w.@+-]*", text):
+        text = digest(text)
+    return list(dict.fromkeys([found or text, text]))
+
+
+def digest(name: str) -> str:
+    """Returns the text by which a revocation refers to a name without revealing it."""
+    return DIGEST_PREFIX + hashlib.sha256(name.encode()).hexdigest()

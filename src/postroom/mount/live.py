@@ -14,7 +14,7 @@ from postroom.base.system.threads import in_background, new_lock, patched_by_gev
 from postroom.errors import PostroomError, SettingsError
 
 from .route import Request, Response, plain
-from .users import logged_in
+from .users import id_of, logged_in
 
 if TYPE_CHECKING:
     from .live_server import MountedServer
@@ -78,7 +78,7 @@ class Live:
             deleted = [] if scope else [request.set_cookie(COOKIE, "", path, "Max-Age=0")]
             return plain(403, "You receive no live events.", *deleted)
         queues = queue_names(_listed(request, self._queues))
-        grant: Grant = request.call(Grant.for_user, self._secret(), request.user, names, queues, request.began)
+        grant = Grant(self._secret(), request.call(id_of, request.user), names, queues, request.began)
         since = position()
         headers = [("Cache-Control", "no-store"), ("Postroom-Position", since)]
         for name, value in grant.cookies(shared=not scope).items():
@@ -109,10 +109,9 @@ class Live:
 
 
 def _script() -> Response:
-    from postroom.live.hub import MODULE, MODULE_HEADERS
+    from postroom.live.hub import script
 
-    headers = {"Content-Type": "text/javascript; charset=utf-8", **MODULE_HEADERS}
-    return Response(200, list(headers.items()), MODULE.read_bytes())
+    return Response(200, *script())
 
 
 def _listed(request: Request, function: Callable[[Any], Any]) -> list[Any]:
