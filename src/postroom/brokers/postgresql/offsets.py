@@ -2,7 +2,10 @@
 
 Publishers may insert entries in transactions that stay open for hours, so sequence numbers are not in commit order.
 Readers therefore assign the offsets: each read first numbers all entries that were committed since the previous one.
-The offsets are on disk before they are read, or a crash could give the same ones to other entries."""
+The offsets are on disk before they are read, or a crash could give the same ones to other entries.
+
+An entry of the application's transaction counts as published when it gets its offset, as one from an outbox does when
+it is relayed. That time is after the commit and the same for all readers, which revocations rely on."""
 
 from typing import Any, Final
 
@@ -20,12 +23,16 @@ MAX_READ_BYTES: Final = 16 * 2**20
 """Bytes after which a round trip reads no further entries."""
 PAGE: Final = 100
 """The maximum number of entries that share a row of ``offsets``."""
+IN_TRANSACTION: Final = "postroom-in-transaction"
+"""The header that marks an entry of the application's transaction. Readers remove it."""
 
 # In a statement of its own, so that the next one sees what the lock's previous holder has committed.
 _LOCK: Final = "SELECT pg_advisory_xact_lock($1)"
 
-_SIZED: Final = """
-seq, published, octet_length(body) + coalesce(octet_length(headers), 0) AS size
+# A page's time is capped at the present, so a page with a marked entry gets the time at which it is numbered.
+_SIZED: Final = f"""
+seq, CASE WHEN strpos(headers, '"{IN_TRANSACTION}":') > 0 THEN 'Infinity' ELSE published END AS published,
+octet_length(body) + coalesce(octet_length(headers), 0) AS size
 FROM postroom.entries WHERE stream = $1"""
 
 # $1 stream, $2 limit. Those that were committed late count beyond the limit. After a dump was restored elsewhere, the
@@ -72,13 +79,14 @@ _ENTRY: Final = "LATERAL (SELECT * FROM postroom.entries WHERE stream = $1 AND s
 
 # $1 stream, $2 offset, $3 limit. The entry at the offset itself comes without its body.
 _READ: Final = f"""
-SELECT "offset", id, CASE WHEN "offset" > $2 THEN body END, headers, published
+SELECT "offset", id, CASE WHEN "offset" > $2 THEN body END, headers, published, page_time
 FROM (
-    SELECT its."offset", e.*, sum(octet_length(body)) OVER (ORDER BY its."offset") - octet_length(body) AS before
+    SELECT its."offset", page_time, e.*,
+           sum(octet_length(body)) OVER (ORDER BY its."offset") - octet_length(body) AS before
     FROM (
-        SELECT last - cardinality(seqs) + number AS "offset", seq
+        SELECT last - cardinality(seqs) + number AS "offset", seq, page_time
         FROM (
-            SELECT last, seqs FROM postroom.offsets
+            SELECT last, seqs, published AS page_time FROM postroom.offsets
             WHERE stream = $1 AND last >= greatest($2, (SELECT last FROM postroom.shortened WHERE stream = $1))
             ORDER BY last LIMIT $3
         ) page, unnest(seqs) WITH ORDINALITY each (seq, number)
@@ -91,9 +99,10 @@ WHERE before < {MAX_READ_BYTES} ORDER BY 1
 
 # $1 stream
 _NEWEST: Final = f"""
-SELECT last, id, body, headers, published
+SELECT last, id, body, headers, published, page_time
 FROM (
-    SELECT last, seqs[cardinality(seqs)] AS seq FROM postroom.offsets WHERE stream = $1 ORDER BY last DESC LIMIT 1
+    SELECT last, seqs[cardinality(seqs)] AS seq, published AS page_time FROM postroom.offsets
+    WHERE stream = $1 ORDER BY last DESC LIMIT 1
 ) its, {_ENTRY}
 """  # noqa: S608
 _FIRST: Final = "INSERT INTO postroom.entries (stream, body) VALUES ($1, 'null')"
@@ -142,5 +151,10 @@ def numbered(connection: Connection, stream: str, statement: str, *values: objec
     return new.fetchall()[0][0], rows.fetchall()
 
 
-def _entry(offset: int, event_id: str, body: bytes | None, headers: str | None, published: float) -> Entry:
-    return Entry(offset, message(event_id, body or b"", headers, published))
+def _entry(
+    offset: int, event_id: str, body: bytes | None, headers: str | None, published: float, page_time: float
+) -> Entry:
+    found = message(event_id, body or b"", headers, published)
+    if found.headers.pop(IN_TRANSACTION, False):
+        found.published = max(published, page_time)
+    return Entry(offset, found)

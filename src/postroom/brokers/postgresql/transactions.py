@@ -29,6 +29,7 @@ from . import cancellations
 from .connection import Server
 from .lanes import lane_of, lanes
 from .namespace import within
+from .offsets import IN_TRANSACTION
 from .publish import Publisher
 from .schema import NOW
 
@@ -126,7 +127,8 @@ class Transactions:
         values: list[Any] = [delay] if table == "delayed" else []
         its_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
         for lane, message in zip(its_lanes, messages, strict=True):
-            values += (message.published, lane, message.id, encoded(message.headers), message.body)
+            headers = {**message.headers, IN_TRANSACTION: True} if table == "entries" else message.headers
+            values += (message.published, lane, message.id, encoded(headers), message.body)
         statement = within(_insert(table, len(messages)), self._server.schema)
         if not self._if_here(place, execute, queue, statement, values):
             return None
