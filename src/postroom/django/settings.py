@@ -1,6 +1,5 @@
 """What Postroom reads from Django's settings: ``POSTROOM``, and where the project writes."""
 
-import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -31,8 +30,7 @@ def take_settings(database: ApplicationDatabase | None = None) -> None:
 def _live(given: Mapping[str, object]) -> dict[str, object]:
     """Returns the defaults for live events, from Django's settings. With DEBUG, browsers connect to the live server
     itself, which ``postroom run`` starts; otherwise the web server proxies them."""
-    from_environment = trimmed(os.environ.get("POSTROOM_LIVE_AUDIENCES", "")).strip("'\" ")
-    if given.get("LIVE_AUDIENCES") is None and not from_environment:
+    if given.get("LIVE_AUDIENCES") is None and not current().configuration.is_overridden("live_audiences"):
         return {}
     url = trimmed(str(given.get("LIVE_URL") or "")) or (":8001/live/" if settings.DEBUG else "/live/")
     return {"LIVE_URL": url, "LIVE_SECRET": given.get("LIVE_SECRET") or settings.SECRET_KEY}

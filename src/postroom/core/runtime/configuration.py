@@ -164,6 +164,10 @@ class Configuration:
         celery, _ = self._given("celery")
         return None if celery is None else str(celery)
 
+    def is_overridden(self, name: str) -> bool:
+        """Returns whether this setting comes from a flag or the environment."""
+        return self._given(name)[1] not in ("default", self._configured_by)
+
     def awaits_database(self) -> bool:
         """Returns whether the broker is the database of an application that has not named it yet."""
         broker, _ = self._given("broker")

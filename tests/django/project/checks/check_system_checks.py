@@ -70,7 +70,8 @@ def test_a_broker_that_is_no_url(broker: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("audiences", "secret", "url"), [("shop.live.audiences", "for tests" * 4, ":8001/live/"), (" ", None, "/live/")]
+    ("audiences", "secret", "url"),
+    [("shop.live.audiences", "for tests" * 4, ":8001/live/"), (" ", None, "/live/"), ('"\t"', None, "/live/")],
 )
 def test_live_audiences_from_the_environment_get_the_defaults(audiences: str, secret: str | None, url: str) -> None:
     with given(), override_settings(DEBUG=True, SECRET_KEY="for tests" * 4), pytest.MonkeyPatch.context() as patch:
