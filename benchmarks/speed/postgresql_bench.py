@@ -189,6 +189,9 @@ class PostgreSQLBench(Bench):
         return self._databases[name]
 
     def _peer_at_work(self, name: str) -> AbstractContextManager[None]:
+        """Starts the peer's worker on an empty queue, because the jobs of earlier rows would count as latency."""
+        with _connected(self._database(name)) as connection:
+            connection.execute(f"TRUNCATE {PEERS[name].table} CASCADE")
         work = partial(self.here.start_program, *_words(name, "work"), POSTROOM_BROKER=self._database(name))
         return self.at_work(work, partial(self._run_peer, name, "one", 1, 1))
 
