@@ -37,6 +37,7 @@ _OTHER_CAUSE = re.compile(  # The failure concerns the sender, the content or a 
     r"|time(?:d )?out|malformed|servfail|not found, try again|loop\b|virus|preference|permission"
     r"|sending (?:ip|dom|acc)|originat|envelope|reply-to|for outbound|gr[ae]ylist|absender|exp.diteur|non-authori"
     r"|5\.7\.\d+ .{0,30}\b(?:domain|host)|5\.5\.3 |client host"
+    r"|deferred|transient|will (?:be retried|keep trying)|attempts will continue|(?<![./=-])(?:421|45\d)[ :-]"
     r"|(?<!\.)(?:5\.1\.[78]|5\.2\.2|4\.[0-7]\.\d+)\b(?!\.\d))"
 )
 _LOOKED_UP_HOST = re.compile(r"(?:name=|host named |name server: )([\w-]+(?:\.[\w-]+)*)")
@@ -59,7 +60,7 @@ def record_bounce(report: Part, user: Any) -> str:
     # Words within addresses and host names are no evidence. A failed DNS lookup of another host may concern our own
     # relay.
     said, context = (_ADDRESS.sub("@", " ".join(text.lower().split())) for text in (reason, context))
-    context = re.sub(r"(?<!\S)\S+ ?\[[\d.]+\]", "", context)
+    context = re.sub(r"(?<!\S)\S+ ?\[\d+(?:\.\d+){3}\]", "", context)
     is_about_domain = {*_LOOKED_UP_HOST.findall(context)} <= {address.rpartition("@")[2]}
     reason = " ".join(reason.split())[:300]
     if not _NO_SUCH_MAILBOX.search(said) or _OTHER_CAUSE.search(context) or not is_about_domain:

@@ -22,6 +22,7 @@ FORMATS = {
 GONE = [
     "550 5.1.1 Destinataire inconnu",
     "550 5.0.0 No such user here",
+    "550 5.1.1 No such user. Check the address and try again. a1-450 b2.451 - smtp",
     "550 5.2.1 The email account that you tried to reach is disabled",
     "554 5.0.0 delivery error: This user doesn't have a b.example account",
     "550 5.4.1 Recipient address rejected: Access denied",
@@ -64,6 +65,25 @@ def test_only_a_missing_mailbox_blocks_an_address(form: str) -> None:
         to = f"spam{number}@b.example"
         record_bounce(parse((SERVER + FORMATS[form].format(to=to, status=said.split()[1], said=said)).encode()), to)
         assert bounces(to), said
+
+
+@pytest.mark.parametrize("form", FORMATS)
+@pytest.mark.parametrize(
+    "said",
+    [
+        "450 User unknown",
+        "451-No such user",
+        "421: Host not found",
+        "Error [4.1.1] User unknown",
+        "Deferred: Host not found",
+        "Transient failure: Host not found",
+        "Host not found. Delivery will be retried.",
+        "Host not found. The server will keep trying.",
+        "Host not found. Delivery attempts will continue.",
+    ],
+)
+def test_a_temporary_failure_blocks_no_address(form: str, said: str) -> None:
+    assert not blocks(SERVER + FORMATS[form].format(to=ADA, status="5.0.0", said=said))
 
 
 @pytest.mark.parametrize(("status", "gone"), [("5.1.1", True), ("5.4.4", False), ("5.2.2", False), ("4.4.1", False)])
