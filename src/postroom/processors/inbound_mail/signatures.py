@@ -11,13 +11,20 @@ MAX_SIGNATURE_LINES = 15  # also the limit for a mailing list's footer
 
 HORIZONTAL_RULE = re.compile(r"\s*(?:[-_]{2,}|[=*~#+]{3,}|[–—]+|[━─═＝＊]{3,}|(?:-=)+-?|ᐧ)\s*")
 _CLOSING = re.compile(
-    r"(?:[\w&]+[ ,/]+){0,3}(?:regards|wishes|sincerely|faithfully|truly|respectfully|cheers|thanks|thank you|thx"
+    r"((?:[\w&]+[ ,/]+){0,3})(?:regards|wishes|sincerely|faithfully|truly|respectfully|cheers|thanks|thank you|thx"
     r"|service|best|grüßen?|grüssen?|gruß|gruss|mfg|lg|vg|danke|dank|cordialement|salutations|merci|vous|saludos?"
     r"|atentamente|gracias|atenciosamente|att|abraços?|obrigad[oa]|saluti|grazie|groet|groeten|mvg|hilsen|mvh|kh"
     r"|hälsningar?|terveisin|pozdrawiam|poważaniem|pozdravem|уважением|спасибо|üdvözlettel|saygılarımla|saygılar|εκτίμηση)"
     r"(?: \w+)?\W*",
     re.IGNORECASE,
 )
+_COURTESY = re.compile(
+    r"with|and|all|the|very|many|most|my|thank|you|yours?|at|good|kind(?:est)?|warm(?:est)?|mit|und|vielen?"
+    r"|(?:freundlich|herzlich|lieb|best|schön)e[mnr]?|bien|très|à|et|meilleures|sincères|cordial(?:es|i)?|u[nm]|y|e"
+    r"|muchas|muito|distinti|me[dt]|(?:vriende|harte)lijke|v[eä]nn?liga?|bästa|ystävällisin|[szс]|με",
+    re.IGNORECASE,
+)
+"""Matches the words with which a closing can begin, as in "With kind regards"."""
 
 _CONTACT = re.compile(
     r"(?:^|[|,;:•·(☎📞📱]|\b(?:tel|phone|mobile?|cell|fax|direct|office|telefon|handy|móvil|тел|[tmpfd])\b)[\s.:]*"
@@ -98,8 +105,7 @@ def _is_signature_line(text: str, sender: str) -> bool:
     capitalized line that is no sentence."""
     if len(text) > 120 or text.startswith(">") or _INFORMATION.match(text):
         return False
-    closes = _CLOSING.fullmatch(text) and text[-1] not in ".?"
-    if closes or HORIZONTAL_RULE.fullmatch(text) or is_name_of(sender, text):
+    if _is_only_closing(text) or HORIZONTAL_RULE.fullmatch(text) or is_name_of(sender, text):
         return True
     if _SENTENCE.search(_ABBREVIATION.sub("", text)) or not any(map(str.isalnum, text)):
         return False
@@ -107,6 +113,14 @@ def _is_signature_line(text: str, sender: str) -> bool:
     small = sum(not word[0].isupper() and not _CONTACT.fullmatch(word) for word in words)
     is_short = len(text.split()) <= (2 if _CONTACT.search(text) or text.upper() == text else 1)
     return 4 * small <= len(words) or (is_short and (len(text) < 16 or small < 2))
+
+
+def _is_only_closing(text: str) -> bool:
+    """Returns whether the line is a closing that says nothing else, unlike "Please refund me, thanks!"."""
+    closing = _CLOSING.fullmatch(text)
+    if closing is None or text[-1] in ".?":
+        return False
+    return all(_COURTESY.fullmatch(word) or _CLOSING.fullmatch(word) for word in re.findall(r"\w+", closing[1]))
 
 
 def _can_end_signature(tail: list[str], sender: str) -> bool:

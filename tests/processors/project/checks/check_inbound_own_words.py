@@ -163,6 +163,8 @@ def test_sentences_in_the_words_of_the_rules_stay_at_every_position(program: str
         for opening in (*LOOKALIKES, *map(chance.choice, chance.sample(rules, 20))):
             drawn = [chance.choice(rule) for rule in chance.choices(rules, k=chance.choice((0, 2, 6, 20)))]
             drawn.insert(chance.randint(0, len(drawn)), chance.choice(("is what went wrong", "so send it again")))
+            if opening == LOOKALIKES[0]:  # With "if you are not the recipient", it would be a real disclaimer.
+                drawn = [phrase for phrase in drawn if not boilerplate._UNKNOWN_READER.search(phrase)]
             words = " ".join([opening[0].upper() + opening[1:], *drawn]) + chance.choice((".", "!", ""))
             typed = {0: "The lamp is broken.\n"} if chance.random() < 0.7 else {}
             typed[place] = typed.get(place, "") + chance.choice(("{}", "\n{}\n", "-" * 30 + "\n{}")).format(words)
@@ -280,6 +282,22 @@ def test_a_sentence_below_something_large_stays(kind: str, above: str) -> None:
 )
 def test_words_that_resemble_what_programs_add_stay(words: str) -> None:
     assert text("plain", f"{words}\n\n{WROTE}\n> {OLD}\n") == words
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["Please refund me, thanks!", "Cancel my order thanks", "Send two, cheers", "Bitte stornieren, danke!"],
+)
+def test_a_request_that_ends_like_a_closing_stays(words: str) -> None:
+    for program, (kind, template) in TEMPLATES.items():
+        for place in range(1, template.count("@@")):
+            assert words in text(kind, filled(program, {0: "It came.", place: words})), (program, place)
+    assert words in text("plain", f"It came.\n--\n{words}\nAda")
+
+
+@pytest.mark.parametrize("closing", ["Many thanks!", "Thanks and best regards,", "Mit freundlichen Grüßen"])
+def test_a_closing_goes_with_its_signature(closing: str) -> None:
+    assert text("plain", f"It came.\n\n-- \n{closing}\n{SIGNATURE}") == "It came."
 
 
 @pytest.mark.parametrize(
