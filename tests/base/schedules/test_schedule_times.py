@@ -7,6 +7,8 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from postroom import Queue, Tick, assign_queue, cron
 from postroom.base.schedules.schedule_doubts import doubt
@@ -77,6 +79,40 @@ def test_where_the_clocks_change_each_day_has_its_event() -> None:
     assert schedule.after(within).astimezone(BERLIN) == berlin("2027-11-01T02:30")
 
 
+CLOCK_CHANGES = [
+    ("Europe/Berlin", "2027-03-28T01:00Z"),
+    ("Europe/Berlin", "2027-10-31T01:00Z"),
+    ("America/Havana", "2027-03-14T05:00Z"),  # at midnight
+    ("America/Havana", "2027-11-07T05:00Z"),
+    ("Australia/Lord_Howe", "2027-04-03T15:00Z"),  # by half an hour
+    ("Australia/Lord_Howe", "2027-10-02T15:30Z"),
+]
+
+
+@pytest.mark.parametrize(("timezone", "change"), CLOCK_CHANGES)
+@given(
+    seconds=st.lists(st.integers(0, 59), min_size=1, max_size=3, unique=True).map(sorted),
+    minute=st.sampled_from(["0,30", "*/20", "5-55/25"]) | st.integers(0, 59),
+    hour=st.sampled_from(["0-3", "*", "*/2"]) | st.integers(0, 3),
+    offset=st.floats(-7200, 7200) | st.integers(-60, 60),
+)
+def test_six_fields_are_due_in_the_same_minutes_as_five(
+    timezone: str, change: str, seconds: list[int], minute: str | int, hour: str | int, offset: float
+) -> None:
+    five = cron(f"{minute} {hour} * * *", timezone)
+    six = cron(f"{','.join(map(str, seconds))} {five.cron}", timezone)
+    start = datetime.fromisoformat(change) + timedelta(seconds=offset)
+    minutes = times(five, start - timedelta(minutes=1), 8)
+    expected = [time for each in minutes for second in seconds if (time := each + timedelta(seconds=second)) > start]
+    assert times(six, start, len(expected)) == expected
+
+
+@pytest.mark.parametrize(("timezone", "change"), CLOCK_CHANGES)
+def test_the_recommended_spelling_of_every_hour_holds_when_clocks_change(timezone: str, change: str) -> None:
+    start = datetime.fromisoformat(change) - timedelta(hours=2)
+    assert times(cron("30 9 0-23 * * *", timezone), start, 5) == times(cron("30 9 * * * *", timezone), start, 5)
+
+
 @pytest.mark.parametrize("every", ["5m", cron("*/5 * * * *"), cron("*/5 * * * *", timezone="Asia/Kolkata")])
 def test_what_becomes_of_missed_events(every: Any) -> None:
     now = datetime(2027, 3, 1, 10, 17, tzinfo=UTC)
@@ -110,6 +146,7 @@ def test_what_becomes_of_missed_events(every: Any) -> None:
         (0.01, "give 0.1 seconds to a year"),
         (cron("0 7 * *"), "write minute, hour, day, month and weekday"),
         (cron("0 25 * * *"), "Bad hour"),
+        (cron("60 0 7 * * *"), "Bad second"),
         (cron("0 0 30 2 *"), "Bad day"),
         (cron("0 7 * * *", timezone="Europe/Brelin"), "there is no time zone 'Europe/Brelin'"),
     ],

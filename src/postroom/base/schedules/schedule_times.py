@@ -52,15 +52,12 @@ class Schedule(Struct, frozen=True):
 
     def after(self, moment: datetime) -> datetime:
         """Returns the first scheduled time after ``moment``, or raises StopIteration. When clocks change, a skipped
-        time is due right after the gap, and a repeated time is due once, as in Debian's cron. CronSim does
-        neither for an expression with six fields."""
+        time is due right after the gap, and a repeated time is due once, as in Debian's cron."""
         if not self.cron:
             step = timedelta(seconds=self.seconds)
             return _EPOCH + ((moment - _EPOCH) // step + 1) * step
-        from cronsim import CronSim
-
         # Within an hour that exists twice, CronSim also names times of the first one.
-        local = CronSim(self.cron.replace("?", "*"), moment.astimezone(zone(self.timezone)))
+        local = _cron_times(self.cron.replace("?", "*"), moment.astimezone(UTC), zone(self.timezone))
         times = (
             each.astimezone(UTC) for each in local if not self.weekdays or each.isoweekday() % 7 in self.weekdays
         )
@@ -92,6 +89,25 @@ class Schedule(Struct, frozen=True):
         while True:
             moment = self.after(moment)
             yield moment
+
+
+def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[datetime]:
+    """Yields the local times of an expression from ``start`` on, which is in UTC.
+
+    CronSim adjusts only five fields to a change of the clocks, so the seconds are matched separately. An expression
+    for every hour needs no adjustment. That includes ``0-23``, which ``doubt`` recommends in place of ``*``."""
+    from cronsim import CronSim
+
+    fields = expression.split()
+    if len(fields) != 6 or fields[2] in ("*", "0-23"):
+        yield from CronSim(expression, start.astimezone(timezone))
+        return
+    for local in CronSim(" ".join(fields[1:]), (start - timedelta(minutes=1)).astimezone(timezone)):
+        minute = local.astimezone(UTC)
+        for time in CronSim(f"{fields[0]} * * * * *", max(start, minute - timedelta(seconds=1))):
+            if time.replace(second=0) != minute:
+                break
+            yield time.astimezone(timezone)
 
 
 def cron(expression: str, timezone: "str | tzinfo" = "UTC") -> Schedule:
