@@ -4,7 +4,10 @@ from contextlib import closing
 import pytest
 
 from postroom.brokers.connect import connect
+from postroom.extensions.flows.record import stored_in
 from postroom.extensions.flows.waits import kind_of
+from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.states import FlowState
 from postroom.operate.events import flows
 from postroom.operate.health.problems.flows import waiting_too_long
 from tests.project import Project, eventually
@@ -52,6 +55,35 @@ def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pyte
     assert problem.what.startswith("4 flows waiting for the notification paid for up to 2 h")
     assert "more began" not in problem.what
     assert partly.what.endswith("; 1 more began to wait for it later")
+
+
+@pytest.mark.parametrize(("timeout", "reported"), [(None, 0), (86_400, 1)])
+def test_a_restarted_flow_without_a_timeout_is_idle(
+    local: Project, monkeypatch: pytest.MonkeyPatch, timeout: int | None, reported: int
+) -> None:
+    loop = f'run.wait_for("paid", timeout={timeout})\n    run.restart(number)'
+    (local.folder / "shop" / "workers.py").write_text(WORKERS.replace('run.wait_for("paid")', loop))
+    local.ok("publish", "orders", stdin="1\n" * 14)
+    consumer = local.start("process_queue", "--all")
+    with closing(connect(local.broker)) as broker:
+        stored = results_beside(broker, "orders")
+        assert stored is not None
+
+        def turns() -> list[int]:
+            records = [stored_in(row).record for _, row in stored.flows(FlowState.WAITING, 20)]
+            return [record.turn for record in records if not record.can_resume]
+
+        try:
+            eventually(lambda: turns() == [0] * 14, consumer)
+            waiting = flows.flows_by_state(broker, "orders", 20, ["waiting"])
+            local.ok("publish", "payments", stdin="".join(f'"{flow.id}"\n' for flow in waiting))
+            eventually(lambda: turns() == [1] * 14, consumer)
+        finally:
+            consumer.kill()
+            consumer.communicate()
+        now = time.time()
+        monkeypatch.setattr(time, "time", lambda: now + 7200)
+        assert len(waiting_too_long(broker, ["orders", "orders.signals"])) == reported
 
 
 def test_rounds_and_ids_do_not_make_another_kind_of_wait() -> None:

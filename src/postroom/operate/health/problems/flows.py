@@ -35,7 +35,11 @@ def _of_queue(queue: str, stored: Results) -> Iterator[Problem]:
     rows = stored.flows(FlowState.WAITING, MAX_READ) if usual else []
     now, ages = time.time(), defaultdict[str, list[float]](list)
     for _, row in rows:
-        ages[waits.kind_of(stored_in(row).record.step)].append(now - row.at)
+        record = stored_in(row).record
+        # A loop that waits for its next notification without a timeout, as a debounce does, may never get another.
+        is_idle = record.turn and record.suspension.notifications and record.suspension.until is None
+        if not is_idle:
+            ages[waits.kind_of(record.step)].append(now - row.at)
     overdue = {
         kind: overdue_waits(its, normal) for kind, its in ages.items() if (normal := usual.get(kind)) is not None
     }
