@@ -1,5 +1,8 @@
 """What ``postroom doctor`` says about the server."""
 
+import re
+from contextlib import closing
+
 import psycopg
 import pytest
 
@@ -90,3 +93,26 @@ def test_a_server_with_few_connections_left(broker: Broker, monkeypatch: pytest.
     assert "connections are in use" not in told(broker)
     monkeypatch.setattr(diagnose, "MAX_CONNECTION_SHARE", 0.0)
     assert "of 100 connections are in use" in told(broker)
+
+
+def test_a_role_that_is_named_like_the_schema(site: PostgreSQL, queue: str) -> None:
+    warning = "warning the role postroom creates its tables in the schema postroom"
+    assert "creates its tables" not in told(site.broker())
+    site.server.execute("DROP SCHEMA postroom CASCADE", site.database)
+    with closing(connect(site.server.address(site.database, "postroom"))) as broker:
+        assert warning in told(broker)
+        broker.declare(queue)
+        site.server.execute("CREATE TABLE orders ()", site.database)
+        text = told(broker)
+        assert warning in text
+        for statement in re.findall(r"ALTER .*? public", text[text.index(warning) :]):
+            site.server.execute(statement.replace("NAME", "orders"), site.database)
+        assert "creates its tables" not in told(broker)
+    site.server.execute("CREATE TABLE invoices (); DROP SCHEMA postroom CASCADE", site.database)
+    assert site.server.value("SELECT count(*) FROM orders, invoices", site.database) == 0
+
+
+@pytest.mark.parametrize(("path", "warns"), [("postroom, public", True), ("public, postroom", False), ("''", False)])
+def test_a_search_path_that_begins_with_the_schema(site: PostgreSQL, path: str, warns: bool) -> None:
+    site.server.execute(f'ALTER ROLE "{site.database}" SET search_path = {path}')
+    assert ("creates its tables in the schema postroom" in told(site.broker())) is warns

@@ -42,6 +42,11 @@ SELECT relname, has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 
        AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE')
 FROM pg_class WHERE relnamespace = to_regnamespace($1) AND relkind = 'r' ORDER BY relname
 """
+# current_schema() skips a schema that does not exist yet, which the second condition covers.
+_DEFAULT_SCHEMA: Final = """
+SELECT quote_ident(session_user), quote_ident(current_database())
+WHERE current_schema() = $1 OR (current_user = $1 AND starts_with(current_setting('search_path'), '"$user"'))
+"""
 # The inner block is rolled back, so no consumer ever sees the row.
 _WRITE: Final = """
 DO $$ BEGIN
@@ -126,6 +131,14 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
 def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Finding, None, bool]:
     server = connection.server
     schema = f'"{server.schema}"'
+    for login, database in connection.execute(_DEFAULT_SCHEMA, (server.schema,)):
+        yield Finding.warning(
+            "role",
+            f"the role {user} creates its tables in the schema {server.schema}, which is first in its search_path:"
+            " if the application uses this role, excluding or dropping that schema loses the application's tables",
+            f"move each table that the application has there with  ALTER TABLE {schema}.NAME SET SCHEMA public,"
+            f" then run  ALTER ROLE {login} IN DATABASE {database} SET search_path = public  and restart it",
+        )
     usable = dict(connection.execute(_TABLES, (schema,)))
     if not usable:
         ((there,),) = connection.execute("SELECT to_regnamespace($1) IS NOT NULL", (schema,))
