@@ -1,5 +1,6 @@
 """Browsing leaves a queue as it was."""
 
+import asyncio
 import time
 from contextlib import closing
 
@@ -13,6 +14,7 @@ from postroom.brokers.rabbitmq.amqp.connection import Channel
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, messages, new_queue
 
 pytestmark = pytest.mark.rabbitmq
@@ -61,29 +63,71 @@ def test_what_an_interrupted_move_has_moved_is_gone_although_the_disk_is_slow(ra
         assert len(broker.peek(queue, 1000)) == 1000 - len(moved)
 
 
-def test_a_delayed_event_is_cancelled_although_its_queue_answers_late(
-    rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """RabbitMQ reports such a queue as empty."""
-    queue, (event,), find, counted = new_queue(), messages(1), Channel.find, []
-    rung, _ = delays.route(queue, 3600)
+def suspend_for_next_count(node: RabbitNode, queue: str, monkeypatch: pytest.MonkeyPatch) -> list:
+    """Makes the queue answer late once, so that RabbitMQ reports zeros. The returned list receives that reply."""
+    find, counted = Channel.find, []
 
     async def find_while_suspended(channel: Channel, kind: str, name: str) -> object:
-        if name != rung or counted:
+        if name != queue or counted:
             return await find(channel, kind, name)
-        rabbit_node.evaluate(f"sys:suspend('%2F_{rung}')")
+        node.evaluate(f"sys:suspend('%2F_{queue}')")
         try:
             counted.append(await find(channel, kind, name))
         finally:
-            rabbit_node.evaluate(f"sys:resume('%2F_{rung}')")
+            node.evaluate(f"sys:resume('%2F_{queue}')")
         return counted[0]
 
+    monkeypatch.setattr(connection, "RECOUNT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(Channel, "find", find_while_suspended)
+    return counted
+
+
+def test_a_delayed_event_is_cancelled_although_its_queue_answers_late(
+    rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, (event,) = new_queue(), messages(1)
+    rung, _ = delays.route(queue, 3600)
     with closing(connect(rabbit_node.url)) as broker:
         broker.publish(queue, [event], 3600, PATIENCE)
-        monkeypatch.setattr(connection, "RECOUNT_TIMEOUT", PATIENCE)
-        monkeypatch.setattr(Channel, "find", find_while_suspended)
+        counted = suspend_for_next_count(rabbit_node, rung, monkeypatch)
         assert broker.cancel(queue, event.id, False) is True
     assert counted[0].message_count == 0
+
+
+def test_a_consumer_sees_another_although_their_queue_answers_late(
+    rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = new_queue()
+    with closing(connect(rabbit_node.url)) as broker:
+        broker.publish(queue, messages(2), 0, PATIENCE)
+        with closing(Consumer(broker)) as first, closing(Consumer(broker)) as second:
+            first.take(queue, 1)
+            second.take(queue, 1)
+            counted = suspend_for_next_count(rabbit_node, queue, monkeypatch)
+            assert first.shared(queue)
+    assert counted[0].consumer_count == 0
+
+
+def test_a_busy_channel_is_not_mistaken_for_a_queue_that_answers_late(
+    rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A consumer counts all its queues on one channel, where each request waits for the earlier ones."""
+    queue, find, asked = new_queue(), Channel.find, []
+
+    async def recording(channel: Channel, kind: str, name: str) -> object:
+        asked.append(name)
+        return await find(channel, kind, name)
+
+    async def count_together(connected: connection.Connection) -> list:
+        async with await connected.channel() as channel:
+            return await asyncio.gather(*(channel.counts(queue) for _ in range(30)))
+
+    with closing(Proxy(rabbit_node.port)) as proxy, closing(connect(proxy.through(rabbit_node.url))) as broker:
+        broker.declare(queue)
+        proxy.up.latency = 0.03
+        monkeypatch.setattr(Channel, "find", recording)
+        assert broker._request(count_together) == [(0, 0)] * 30
+    assert len(asked) < 45  # On a busy machine, some replies really are late.
 
 
 def test_a_slow_network_is_not_mistaken_for_a_queue_that_answers_late(

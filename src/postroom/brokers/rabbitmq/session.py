@@ -594,11 +594,10 @@ class RabbitMQSession(Session):
         if self._counting is None or self._counting.connection is not connection or not self._counting.open:
             self._counting = await connection.channel(COUNT_TIMEOUT)
         try:
-            found = await self._counting.find("queue", queue)
+            return await self._counting.counts(queue) or (0, 0)
         except NotPermitted:
             self._uncountable[queue] = self._loop.time() + POLL_INTERVAL
             return 0, 0
-        return (0, 0) if found is None else (found.message_count, found.consumer_count)
 
 
 def _by_subscription(deliveries: Sequence[Delivery]) -> dict[Subscription, list[Tag]]:

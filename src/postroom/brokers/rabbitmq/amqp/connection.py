@@ -121,18 +121,10 @@ class Connection:
         return found
 
     async def counts(self, queue: str) -> tuple[int, int] | None:
-        """Returns a queue's numbers of ready messages and consumers, or None if it does not exist.
-
-        RabbitMQ reports two zeros for a quorum queue that does not answer within 250 ms. So if zeros arrive that
-        late, this asks again, for up to ``RECOUNT_TIMEOUT``."""
+        """Returns a queue's numbers of ready messages and consumers, or None if it does not exist. Uses a temporary
+        channel."""
         async with await self.channel() as channel:
-            began = asked = self.loop.time()
-            while (found := await channel.find("queue", queue)) is not None:
-                counts, now = (found.message_count, found.consumer_count), self.loop.time()
-                if any(counts) or now - asked < self.round_trip + SLOW_COUNT or now - began > RECOUNT_TIMEOUT:
-                    return counts
-                asked = now
-        return None
+            return await channel.counts(queue)
 
     def abort(self, why: str) -> None:
         """Drops the connection without telling the broker. Does nothing while ``close`` is in progress."""
@@ -238,6 +230,7 @@ class Channel(Receiver):
         self.on_cancelled: Callable[[], None] = ignore
         self.on_closed: Callable[[ChannelClosed], None] = ignore
         self._reply: asyncio.Future[Any] | None = None  # to the request in flight
+        self._count_lock = asyncio.Lock()
 
     async def call(self, name: str, **arguments: Any) -> Any:
         """Sends an AMQP method (``queue_declare`` is ``queue.declare``) and returns the reply. Concurrent calls wait
@@ -288,6 +281,24 @@ class Channel(Receiver):
             return await self.call(f"{kind}_declare", **{kind: name}, passive=True)
         except NotFound:
             return None
+
+    async def counts(self, queue: str) -> tuple[int, int] | None:
+        """Returns a queue's numbers of ready messages and consumers. If the queue is missing, returns None, and the
+        channel is closed.
+
+        RabbitMQ reports two zeros for a quorum queue that does not answer within 250 ms. So if zeros arrive that
+        late, this asks again, for up to ``RECOUNT_TIMEOUT``."""
+        clock = self.connection.loop.time
+        deadline = clock() + RECOUNT_TIMEOUT
+        while True:
+            async with self._count_lock:  # Waiting for other counts must not make this reply seem late.
+                asked = clock()
+                found = await self.find("queue", queue)
+            if found is None:
+                return None
+            counts, now = (found.message_count, found.consumer_count), clock()
+            if any(counts) or now - asked < self.connection.round_trip + SLOW_COUNT or now > deadline:
+                return counts
 
     def publish(self, exchange: str, key: str, body: bytes, **properties: Any) -> None:
         """Publishes without a publisher confirm. RabbitMQ drops the message if it is unroutable."""
