@@ -15,13 +15,14 @@ SLICE = 1  # bytes in a write of a sliced way
 class Way:
     """One direction of all connections. ``latency``: seconds that each piece takes. ``held``: nothing passes, and
     nobody is told. ``sliced``: one byte a write. ``cut_after``: after so many more bytes, which may end within a
-    frame, the connection is reset."""
+    frame, the connection is reset. ``tap`` is called with each piece that arrives."""
 
     def __init__(self) -> None:
         self.latency = 0.0
         self.held = False
         self.sliced = False
         self.cut_after: int | None = None
+        self.tap: Callable[[bytes], None] | None = None
 
 
 class Proxy:
@@ -145,6 +146,8 @@ async def _forward(
     async def read() -> None:
         try:
             while data := await reader.read(65536):
+                if tap := way.tap:
+                    tap(data)
                 await pieces.put((loop.time() + way.latency, data))
         except OSError:  # reset by its end: the other one is to know
             reset()

@@ -7,7 +7,8 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from random import Random
 from typing import Literal
 
@@ -286,7 +287,7 @@ def flood_notifications(stage: Stage, chance: Random) -> None:
     """Eight more sessions subscribe to every queue and then hang until their short lease ends, and many notifications
     arrive. So the real consumers stop listening and poll."""
     lease = chance.choice((1.5, 3.0))
-    with stage.processes_lock, stage.harming(Harm.STALL, stage.plan.nodes):
+    with stage.processes_lock, stage.harming(Harm.STALL, stage.plan.nodes), _counting_switches(stage):
         stage.server.execute(
             f"""
             WITH crowd AS (
@@ -299,6 +300,25 @@ def flood_notifications(stage: Stage, chance: Random) -> None:
             stage.name,
         )
         time.sleep(lease + 1)
+
+
+@contextlib.contextmanager
+def _counting_switches(stage: Stage) -> Iterator[None]:
+    """Counts the consumers that connect without a pooler, and those of them whose UNLISTEN the server confirms during
+    the block. The two numbers may differ, because another fault may have disconnected or replaced a consumer."""
+    ways = {node: stage.links[node].down for node in stage.plan.consumers if node not in stage.plan.pooled}
+    switched: set[str] = set()
+
+    def watch(node: str, data: bytes) -> None:
+        if b"UNLISTEN\0" in data:
+            switched.add(node)
+
+    for node, way in ways.items():
+        way.tap = partial(watch, node)
+    yield
+    for way in ways.values():
+        way.tap = None
+    stage.counts.update(flooded_consumers=len(ways), switched_to_polling=len(switched))
 
 
 @fault("servers", 3, lambda plan: plan.pooled)

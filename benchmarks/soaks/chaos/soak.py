@@ -67,12 +67,14 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     folder = Path(tempfile.mkdtemp(prefix=f"postroom-chaos-{plan.seed}-"))
     counts["rounds"] += 1
     try:
-        records = play(Stage(plan, servers, folder), faults.FAULTS, folder)
+        stage = Stage(plan, servers, folder)
+        records = play(stage, faults.FAULTS, folder)
     except Exception:  # noqa: BLE001 - it is reported, and counts as a failure
         traceback.print_exc()
         progress(f"FAILED: seed {plan.seed} could not be played. Logs: {folder}. Repeat: {report.command(plan)}")
         servers.close()  # a fault may have left one broken
         return ["not played"]
+    counts.update(stage.counts)
     counts["events"] += sum(isinstance(each, Publish) for each in records)
     counts["runs"] += sum(isinstance(each, Began) for each in records)
     counts["flows"] += sum(isinstance(each, Publish) and bool(each.operations) for each in records)

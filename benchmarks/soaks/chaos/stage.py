@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from contextvars import ContextVar
@@ -85,6 +86,7 @@ class Stage(ExitStack):
         self.database_server: Any = None
         self.pooler: Any = None
         self.links: dict[str, Proxy] = {}
+        self.counts: Counter[str] = Counter()  # what faults have observed, for the result
         self.processes_lock = threading.Lock()  # held by a fault that signals or replaces processes
         self._servers = servers
         self._scene = Scene(folder, "", None)

@@ -1,5 +1,8 @@
 """Consumers poll during a flood of notifications, and listen again afterwards."""
 
+import math
+from collections import defaultdict
+
 import pytest
 
 from postroom.brokers.postgresql import flood, session_thread
@@ -71,3 +74,26 @@ def test_a_consumer_listens_if_one_of_its_queues_has_few_consumers(site, broker,
     crowd[0].subscribe(own := new_queue(), 1)
     eventually(lambda: switches[len(crowd) :] == ["LISTEN"], lambda: switches)
     assert_delivered(broker, own, crowd)
+
+
+def test_each_consumer_polls_at_its_own_phase(site, crowd, switches, monkeypatch):
+    """This compares the scheduled times, because a busy machine would scatter the actual ones anyway."""
+    scheduled = defaultdict(list)
+    poll, interval = session_thread.PostgreSQLThread._poll, session_thread.FAST_POLL_INTERVAL
+
+    def recording(self, connection):
+        poll(self, connection)
+        if self._poll_at:
+            scheduled[self].append(self._poll_at)
+
+    def are_in_phase(first, second):
+        return abs(math.remainder(first - second, interval)) < 1e-6
+
+    monkeypatch.setattr(flood, "POLLING_PERIOD", 3600.0)
+    send_flood(site)
+    eventually(lambda: switches == ["UNLISTEN"] * len(crowd), lambda: switches)
+    monkeypatch.setattr(session_thread.PostgreSQLThread, "_poll", recording)
+    eventually(lambda: sum(len(times) >= 3 for times in list(scheduled.values())) == len(crowd))
+    assert all(are_in_phase(times[0], at) for times in scheduled.values() for at in times)
+    first, *others = (times[0] for times in scheduled.values())
+    assert sum(are_in_phase(first, other) for other in others) <= 1  # Two random phases may coincide.
