@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -17,7 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.rabbitmq import probes
+from postroom.brokers.rabbitmq import probes, topology
 from postroom.errors import BrokerError, NotPublished
 from postroom.operate.health import ProblemFinder
 from testbed.rabbit import RabbitNode
@@ -28,6 +29,7 @@ from tests.brokers.conformance.consumer import Consumer
 pytestmark = pytest.mark.rabbitmq
 
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "brokers.md"
+TROUBLESHOOTING = Path(__file__).parents[3] / "src" / "postroom" / "cli" / "troubleshooting.md"
 ALWAYS, NEARLY_FULL, NEVER = "always", "from 80 %", "never"
 BODY = b'"12345678"'  # ten bytes
 
@@ -389,3 +391,26 @@ def test_delay_queues_that_cannot_be_probed_are_not_checked(host: Host) -> None:
     assert "the delay queues were not checked: the limit max-queues" in ProblemFinder(host.broker).not_checked()
     host.restrict({"max-queues": 1000})
     assert host.broker.hazards() == host.broker.unchecked_hazards() == []
+
+
+@pytest.mark.parametrize("namespace", ["", "shop"])
+def test_the_documented_policy_for_long_jobs_covers_a_queue_with_its_shards_and_urgent_queues(
+    host: Host, namespace: str
+) -> None:
+    text = TROUBLESHOOTING.read_text()
+    (command,) = re.findall(r"`(rabbitmqctl set_policy[^`]*consumer-timeout[^`]*)`", text)
+    pattern = shlex.split(command)[5].replace("Q", "mails")
+    prefix = f"{namespace}:" if namespace else ""
+    if namespace:
+        (start,) = re.findall(r"begin the pattern with `(.*?)`", text)
+        pattern = pattern.replace("^", start)
+    kinds = [{}, {h.URGENT: True}, {h.LIMIT_KEY: "ada"}, {h.LIMIT_KEY: "ada", h.URGENT: True}]
+    with closing(connect(f"{host.url}?namespace={namespace}" if namespace else host.url)) as broker:
+        broker.publish("mails", [Message(new_id(), BODY, each, time.time()) for each in kinds], 0, 30)
+        broker.declare("emails")
+    # RabbitMQ before 3.12 refuses consumer-timeout, so another key shows where the pattern applies.
+    host.node.control("set_policy", "-p", host.name, "long-jobs", pattern, '{"max-length": 1000}')
+    rows = json.loads(host.node.control("list_queues", "-p", host.name, "name", "policy", "--formatter=json"))
+    covered = {row["name"] for row in rows if row["policy"] == "long-jobs"}
+    urgent = [topology.urgent(topology.target("mails", each)) for each in kinds]
+    assert covered == {prefix + name for name in ("mails", *topology.shards("mails"), *urgent)}
