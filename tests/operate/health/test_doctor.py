@@ -43,7 +43,7 @@ def test_a_healthy_set_up(project: Project) -> None:
     if project.broker.startswith("sqlite"):
         assert "is sound" in _about(findings, "postroom.db is")["what"]
     elif project.broker.startswith("postgresql"):
-        assert "has them" in _about(findings, "tables")["what"]
+        assert "has them" in _about(findings, "tables:")["what"]
     else:
         assert "RabbitMQ 3." in _about(findings, "host 127.0.0.1")["what"] or "RabbitMQ 4." in str(findings)
         assert "guest:guest" not in str(findings)
