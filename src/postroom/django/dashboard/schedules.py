@@ -13,6 +13,7 @@ from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.extend import Broker, PlannedSchedule
 from postroom.operate.health import latest_attempt_of_schedule, list_schedules, run_schedule_now
 
+from .events import error_text
 from .page import answer, may_change, may_see_payloads, page, record, shown
 from .rows import problem_list
 from .watch import watch
@@ -81,6 +82,6 @@ def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -
         "overdue": following is not None and following < time.time() - 60,
         "queue_paused": queue_paused,
         "attempt": attempt,
-        "error": attempt and attempt.error and shown(attempt.error, may_see_payloads(user, attempt.queue)),
+        "error": attempt and attempt.error and error_text(attempt.error, may_see_payloads(user, attempt.queue)),
         "may_run": may_change(user, plan.queue),
     }

@@ -63,7 +63,7 @@ def notify_flow(
         name: The name of the notification: 1 to 128 printable characters.
         value: Any value that can be JSON.
         event_id: Of several notifications with the same name and ``event_id``, the flow gets only the first. After
-            ``Run.restart``, it remembers the last 100 that it has taken.
+            ``Run.restart``, it remembers the 100 newest of those that it has taken.
 
     Raises:
         UnknownQueue: The queue has no flow.

@@ -33,7 +33,8 @@ ordinary phones run."""
 @sync_and_async_middleware
 def count_views(get_response: Callable[[HttpRequest], Any]) -> Callable[[HttpRequest], Any]:
     """Returns middleware that counts views of HTML pages by route: GET requests with status 200, except those of
-    robots. It may stand anywhere in MIDDLEWARE, and never blocks a request or makes it fail."""
+    robots and those answered before their URL is resolved. It may stand anywhere in MIDDLEWARE, and never blocks a
+    request or makes it fail."""
     if iscoroutinefunction(get_response):
 
         async def respond_async(request: HttpRequest) -> HttpResponse:

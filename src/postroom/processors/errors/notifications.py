@@ -3,7 +3,7 @@
 A new error, or one that returns after it was resolved, is mailed at once. The next mail follows ten minutes later at
 the earliest, and covers all errors that are new by then. Known errors are listed in a daily digest.
 
-Errors sent with the public key have separate mails and intervals, so forged ones cannot delay those of the site."""
+New errors sent with the public key have separate mails and intervals, so forged ones cannot delay the site's."""
 
 import time
 
