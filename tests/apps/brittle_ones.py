@@ -1,5 +1,9 @@
-"""Small queues that share an executor. A worker's start fails while there is a file ``away-NAME``."""
+"""Small queues that share an executor. A worker's start fails while there is a file ``away-NAME``. Its
+constructor waits while there is ``slow-NAME``, and kills the process if there is ``fatal-NAME``."""
 
+import os
+import signal
+import time
 from typing import Any
 
 from postroom import Queue, Worker, assign_queue
@@ -18,6 +22,14 @@ class Brittle(Worker[Act]):
     """What it needs is another server."""
 
     name = ""
+
+    def __init__(self) -> None:
+        super().__init__()
+        note("init", queue=self.name)
+        if (folder() / f"fatal-{self.name}").exists():
+            os.kill(os.getpid(), signal.SIGKILL)
+        while (folder() / f"slow-{self.name}").exists():
+            time.sleep(0.1)
 
     def start(self) -> None:
         note("start", queue=self.name)

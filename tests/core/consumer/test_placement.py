@@ -1,6 +1,9 @@
 """A queue whose worker cannot start stands still alone; the others of its executor go on."""
 
 import signal
+import time
+
+import pytest
 
 from postroom.base.wire import headers as h
 from testbed.waiting import PATIENCE
@@ -190,3 +193,72 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     assert set(attempts(stage, *range(205), *range(500, 505))) == {1}
     assert stage.dead("mail") == stage.dead("letters") == []
     assert stage.stop(consumer) == 0
+
+
+def start_with(stage: Stage, fault: str, *flags: str) -> Process:
+    """Creates the file ``fault``, publishes an event to each queue, and starts a consumer of all."""
+    (stage.folder / fault).touch()
+    for n, queue in enumerate(QUEUES):
+        stage.publish(queue, {"n": n})
+    return stage.consumer("--all", *flags, app=APP)
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "2")])
+def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage, flags: tuple[str, ...]) -> None:
+    consumer = start_with(stage, "fatal-mail", *flags)
+    stage.until(lambda: set(stage.ns()) == {0, 2, 3})
+    assert stage.log().count("cannot start") == stage.log().count("mail cannot start") == 1
+    assert problems(stage).keys() == {"mail"}
+    (stage.folder / "fatal-mail").unlink()
+    stage.until(lambda: 1 in stage.ns())
+    assert stage.stop(consumer) == 0
+
+
+@pytest.mark.parametrize("slow", QUEUES[1:])
+def test_a_slow_constructor_finishes_while_the_other_queues_move(simulated: SimulatedStage, slow: str) -> None:
+    consumer = start_with(simulated, f"slow-{slow}", "--until-empty")
+    simulated.until(lambda: len(simulated.ns()) == 3)
+    assert f"the worker of {slow} is still starting" in simulated.log()
+    time.sleep(60)
+    (simulated.folder / f"slow-{slow}").unlink()
+    assert consumer.wait(PATIENCE) == 0
+    assert sorted(simulated.ns()) == [0, 1, 2, 3]
+    assert [each["queue"] for each in simulated.effects("init")].count(slow) == 1
+    assert len(simulated.effects("start")) == len(simulated.effects("stop"))
+    assert "cannot start" not in simulated.log()
+
+
+def test_a_pool_with_a_size_waits_for_a_slow_constructor(simulated: SimulatedStage) -> None:
+    start_with(simulated, "slow-mail", "--processes", "1")
+    simulated.until(lambda: "the worker of mail is still starting after 10 s, and holds up" in simulated.log())
+    (simulated.folder / "slow-mail").unlink()
+    simulated.until(lambda: len(simulated.ns()) == 4)
+    assert len({each["pid"] for each in simulated.effects("end")}) == 1
+
+
+def test_a_reload_waits_for_a_slow_constructor(simulated: SimulatedStage) -> None:
+    consumer = start_with(simulated, "no fault")
+    simulated.until(lambda: len(simulated.ns()) == 4)
+    (simulated.folder / "slow-mail").touch()
+    consumer.send_signal(signal.SIGHUP)
+    simulated.until(lambda: "the worker of mail is still starting" in simulated.log())
+    (simulated.folder / "slow-mail").unlink()
+    simulated.until(lambda: "loaded the new code" in simulated.log())
+    for queue in QUEUES:
+        simulated.publish(queue, {"n": 4})
+    simulated.until(lambda: len(simulated.ns()) == 8)
+
+
+def test_a_constructor_that_hangs_after_recycling_keeps_the_others_serial(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--all", app=APP)
+    simulated.publish("sms", {"n": 300, "do": "gate"}, {"n": 301})
+    simulated.until(lambda: 300 in simulated.ns("begin"))
+    (simulated.folder / "slow-mail").touch()
+    simulated.publish("sound", *({"n": n} for n in range(210)))
+    simulated.until(lambda: len(simulated.ns()) >= 210)
+    time.sleep(1)
+    assert 301 not in simulated.ns("begin")
+    simulated.open_gate()
+    simulated.until(lambda: 301 in simulated.ns())
+    assert sorted(simulated.ns()) == [*range(210), 300, 301]
+    assert simulated.stop(consumer) == 0

@@ -17,6 +17,7 @@ from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
+    SLOW_START,
     Declared,
     Done,
     Failed,
@@ -28,6 +29,7 @@ from postroom.core.executor.protocol import (
     Recall,
     Stacks,
     StartFailed,
+    Starting,
     Unable,
     Work,
 )
@@ -49,6 +51,7 @@ from .timers import Timers
 log = logging.getLogger("postroom")
 
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
+HELD_UP: Final = "the worker of another queue is slow to start"
 
 
 class ExecutorPool:
@@ -56,7 +59,8 @@ class ExecutorPool:
 
     ``start`` starts the executors, and ``serve`` begins to take events. The future ``first_start`` resolves when the
     first start has succeeded or failed, with the error of each queue that failed. If only some workers cannot start,
-    the pool passes their queues and errors to ``split``, and continues with the rest.
+    the pool passes their queues and errors to ``split``, and continues with the rest. If one is slow to start, the
+    pool keeps that queue and passes on the rest.
     """
 
     def __init__(
@@ -244,6 +248,8 @@ class ExecutorPool:
                 self._log.logged(message)
             case Declared():
                 self._declared(executor, message)
+            case Starting(name):
+                self._starting(executor, name)
             case Ready(pools):
                 if not self.first_start.done():
                     self._compare_with(pools)
@@ -301,9 +307,44 @@ class ExecutorPool:
         if self._serving and not (was_able and all(queue.executors for queue in self.served)):
             self._subscribe()
 
+    def _starting(self, executor: ExecutorProcess, name: str) -> None:
+        executor.starting, timer = name, f"slow start {executor.pid}"
+        self._timers.cancel(timer)
+        if name:
+            self._timers.at(timer, SLOW_START, partial(self._starts_slowly, executor))
+
+    def _starts_slowly(self, executor: ExecutorProcess) -> None:
+        """Logs the worker that is still starting, and moves the other queues to a new pool. The start may yet
+        succeed, so it is not interrupted, and a pool with a size does not grow for it."""
+        if self.stopping or executor.stopping or executor.status is not None:
+            return
+        text = f"the worker of {executor.starting} is still starting after {SLOW_START:g} s"
+        others = [name for name in self.names if name != executor.starting]
+        if not others or executor.alone or executor.starting not in self.names:
+            log.warning("%s", text)
+        elif self._size.threads is None:
+            log.warning("%s, so another executor takes over %s", text, in_short(others))
+            for former in self._retiring:
+                for name in former.slots.keys() & others:
+                    self._deliveries.queues[name].former = former
+            self._give_away(dict.fromkeys(others, HELD_UP))
+        else:
+            log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
+
+    def _died_starting(self, executor: ExecutorProcess, reason: str) -> None:
+        """Treats the death as an error of the worker that was starting, or of all workers if none was."""
+        name = executor.starting
+        if not name or self._has_chosen_pool(name):
+            self.cannot_start(dict.fromkeys(self.names, reason))
+        elif name in self.names:  # otherwise it has already moved
+            if executor.alone or len(self.declarations) == 1:
+                self.cannot_start({name: reason})
+            else:
+                self._give_away({name: reason})
+
     def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
         reasons = {name: reason for name, reason in reasons.items() if name in self.names}
-        if executor.alone or len(reasons) == len(self.declarations):
+        if (executor.alone and reasons) or len(reasons) == len(self.declarations):
             executor.end()
             # Workers that need the main thread can start in their own executor. The last one keeps this pool.
             misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
@@ -311,7 +352,8 @@ class ExecutorPool:
             if not (movable and self._leave_shared_threads(misplaced)):
                 self.cannot_start(reasons)
             return
-        self._give_away(reasons)
+        if reasons:
+            self._give_away(reasons)
         self._serve_in(executor)
 
     def _leave_shared_threads(self, reasons: dict[str, str]) -> bool:
@@ -560,7 +602,7 @@ class ExecutorPool:
     def _replace(self, executor: ExecutorProcess, how: str, idle: bool) -> None:
         if not executor.ready:
             if not executor.stopping and executor.pid:  # if only the fork has failed, an import may succeed
-                self.cannot_start(dict.fromkeys(self.names, f"its executor {how} while it started"))
+                self._died_starting(executor, f"its executor {how} while it started")
             self._failures += 1
             self._start_failed = True
             if not executor.alone:  # an ordinary executor may still be starting

@@ -116,6 +116,7 @@ class ExecutorProcess:
         self.serves = serves
         self.index = 0  # its number in its pool
         self.is_announcing = False  # it cannot fork meanwhile
+        self.starting = ""  # the queue whose worker is starting
         self.ready = False
         self.stopping = False
         self.done: Counter[str] = Counter()  # the events that it has run, by queue

@@ -39,8 +39,10 @@ STACKS = signal.SIGUSR1
 """The signal that makes an executor write all stacks to stderr, even from within C. It reads them without the GIL,
 which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
+SLOW_START = 10.0
+"""Seconds after which the consumer logs a worker that is still starting, and may move the executor's other queues."""
 
-PROTOCOL = 15
+PROTOCOL = 16
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -121,9 +123,16 @@ class StartFailed(Struct, tag=3, array_like=True):
     outdated: bool = False
 
 
+class Starting(Struct, tag=28, array_like=True):
+    """Up, after Serve: the worker of this queue starts now. An empty name means that no worker is starting."""
+
+    queue: str
+
+
 class Unable(Struct, tag=13, array_like=True):
     """Up, after Serve: the workers of these queues cannot start, and why. If the other queues' workers have started,
-    the executor waits for a Serve that names only those."""
+    the executor waits for a Serve that names only those. It also sends this message and waits after a start that has
+    taken ``SLOW_START``, even without ``reasons``, because its other queues may have moved."""
 
     reasons: dict[str, str]
 
@@ -303,6 +312,7 @@ Down = (
 Up = (
     Declared
     | StartFailed
+    | Starting
     | Unable
     | Ready
     | Done
