@@ -68,6 +68,19 @@ def test_an_idle_transaction_that_has_written(
     assert "last query: ? INSERT INTO postroom.events (lane, published, body) VALUES (?, ?, ?))" in text
 
 
+@pytest.mark.parametrize("name", ["it's", 'a""\'b', "a--b", "$$", "column 1"])
+def test_a_quoted_identifier_unmasks_no_value(
+    site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    broker.publish(queue, messages(1), 0, 30)
+    monkeypatch.setattr(open_transactions, "IDLE_TRANSACTION", 0.0)
+    with without_timeouts(site) as forgotten:
+        forgotten.execute(f"""SELECT txid_current() AS "{name}", 'secret', '"secret"' AS b""")
+        text = hazards(broker)
+        forgotten.rollback()
+    assert f'last query: SELECT txid_current() AS "{name}", ?, ? AS b)' in text
+
+
 def test_a_database_that_refuses_writes(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.publish(queue, messages(1), 0, 30)
     assert hazards(broker) == ""

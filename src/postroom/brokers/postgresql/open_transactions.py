@@ -50,10 +50,11 @@ WHERE database = current_database() AND prepared < clock_timestamp() - interval 
 """
 _VALUE: Final = re.compile(
     r"""\bE'(?:[^'\\]|''|\\.)*'?|'(?:[^']|'')*'?|(\$(?:[^\W\d]\w*)?\$).*?(?:\1|$)|(?<![\w$])\d[\w.]*"""
-    r"|/\*.*?(?:\*/|$)|--[^\n]*",
+    r'|/\*.*?(?:\*/|$)|--[^\n]*|(?P<identifier>"[^"]*")',
     re.DOTALL | re.IGNORECASE,
 )
-"""Matches the literals and comments of a query, which the server may have truncated."""
+"""Matches the literals and comments of a query, which the server may have truncated. It also matches quoted
+identifiers, because an apostrophe in one begins no literal."""
 _NO_VACUUM: Final = "deleted rows are not vacuumed, so tables grow with each event"
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
@@ -78,7 +79,7 @@ def _of_sessions(query: Query) -> Iterator[Problem]:
         if idle is not None:
             details.append(f"idle in transaction for {_minutes(idle)}")
         if age is not None:
-            masked = " ".join(_VALUE.sub("?", last).split())
+            masked = " ".join(_VALUE.sub(lambda found: found["identifier"] or "?", last).split())
             details.append(f"last query: {masked[:MAX_QUERY_LENGTH]}{'…' if len(masked) > MAX_QUERY_LENGTH else ''}")
         yield Problem(
             Level.CRITICAL if blocked else Level.WARNING,
