@@ -206,6 +206,18 @@ def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: An
     assert not postroom.published("stocktaking")
 
 
+@pytest.mark.parametrize("error", ["Lovelace has no card", "no card for Lovelace: sorry", "KeyError: Lovelace"])
+def test_the_last_error_of_a_schedule_needs_the_payload_permission(
+    root: Client, staff: Client, recorded: Any, error: str
+) -> None:
+    recorded(RecordedAttempt("stocktaking", "tick", time.time(), 2.0, "buried", error=error))
+    assert error in text(root, "/queues/schedules/")
+    page = text(staff, "/queues/schedules/")
+    assert ">dead<" in page
+    assert "Lovelace" not in page
+    assert ("KeyError" in page) == ("KeyError" in error)
+
+
 def test_a_stored_schedule_may_name_a_job_on_a_shared_queue(root: Client, postroom: Any, recorded: Any) -> None:
     count = job("count", queue="warehouse")(lambda: None)
     stored = Schedule.objects.create(name="hourly", queue="count", payload={}, every="1h")
