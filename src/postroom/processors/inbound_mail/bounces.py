@@ -16,7 +16,9 @@ _ADDRESS = re.compile(r"(?<![\w.+=%'-])'?([\w.+=%'-]+@[\w-]+(?:\.[\w-]+)*)")
 _MAILER_DAEMON = re.compile(r"(?i)mailer.?daemon|post_?master|mail.?delivery|^\W*$")
 _RETURNED_MAIL_START = re.compile(  # Text after this is no evidence, because anyone may have written it.
     r"(?im)^[ \t>|]*(?:(?:received|return-path|message-id|dkim-signature):|from:.*\n(?:.+\n){0,5}[ \t>|]*subject:"
-    r"|[-=*]{2}.{0,60}(?:original|unsent|returned|forwarded) m|.{0,60}(?:copy of|(?:message|headers?) follow))"
+    r"|[-=*]{2}.{0,60}(?:original|unsent|returned|forwarded) m|.{0,60}(?:copy of|(?:message|headers?) follow)"
+    r"|(?:(?:the|your) )?(?:original message:|(?:original|unsent|returned|forwarded) (?:message|(?:e-?)?mail)"
+    r"(?: headers| was)?[ \t\r:]*$))"
 )
 _QUOTED = re.compile(r"(?im)^[ \t]*(?:subject:|>(?!>>)).*")
 _MAILBOX = r"(?:user(?:name)?|recipient|mailbox|account|address(?! error)|addressee|alias|domain|host)"

@@ -86,6 +86,26 @@ def test_a_temporary_failure_blocks_no_address(form: str, said: str) -> None:
     assert not blocks(SERVER + FORMATS[form].format(to=ADA, status="5.0.0", said=said))
 
 
+@pytest.mark.parametrize(
+    "heading",
+    [
+        "Original message:",
+        "  ORIGINAL MESSAGE",
+        "Your original mail was:",
+        "Original message headers:",
+        "Returned mail:",
+    ],
+)
+def test_only_the_text_above_the_returned_mail_counts(heading: str) -> None:
+    assert not blocks(f"{SERVER}\n<{ADA}>: 550 Refused\n\n{heading}\n\n{FORGED}")
+    assert blocks(f"{SERVER}\n{FORGED}\n\n{heading}\n\nThis is no spam.")
+
+
+@pytest.mark.parametrize("opening", ["The original message was received at 10:00", "Returned mail: see below"])
+def test_a_report_may_begin_by_mentioning_the_returned_mail(opening: str) -> None:
+    assert blocks(f"{SERVER}\n{opening}\n\n{FORGED}")
+
+
 @pytest.mark.parametrize(("status", "gone"), [("5.1.1", True), ("5.4.4", False), ("5.2.2", False), ("4.4.1", False)])
 def test_a_status_without_a_diagnostic(status: str, gone: bool) -> None:
     assert blocks(FORMATS["standard"].format(to=ADA, status=status, said="")) is gone
@@ -99,6 +119,7 @@ def test_a_status_without_a_diagnostic(status: str, gone: bool) -> None:
         f"{SERVER}\nIt came back.\nSubject: {FORGED}",
         f"{SERVER}\n<{ADA}>: 550 Refused\n\n--- Original message follows.\n\n{FORGED}",
         f"{SERVER}\n<{ADA}>: 550 Refused\n\nReceived: from a.example\n\n{FORGED}",
+        f"{SERVER}\n<{ADA}>: 550 Refused\n\nOriginal message: {FORGED}",
         f"{SERVER}\n<n{ADA}>: 550 5.1.1 User unknown",
         f"{SERVER}Content-Type: multipart/mixed; boundary=b\n\n--b\nContent-Type: message/rfc822\n\n{FORGED}\n--b--",
     ],
