@@ -1,12 +1,13 @@
 """A consumer to which nothing comes although events wait: it mends itself, or ends for its supervisor."""
 
+import asyncio
 import contextlib
 import http.client
 import os
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -122,6 +123,31 @@ def test_where_that_does_not_help_it_ends(simulated: SimulatedStage, monkeypatch
     assert consumer.wait(2) == 1
     assert ENDS in simulated.log()
     assert simulated.broker.figures("plain").ready == 5
+
+
+def test_it_stays_healthy_while_the_broker_hangs(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    requests: list[str] = []
+    answers: list[bool] = []
+
+    async def owed(session: SimulatedSession, queue: str) -> int:
+        requests.append(queue)
+        await asyncio.sleep(200)
+        return 0
+
+    async def probe(systemd: object, is_healthy: Callable[[], bool]) -> None:
+        while True:
+            answers.append(is_healthy())
+            await asyncio.sleep(1)
+
+    monkeypatch.setattr(SimulatedSession, "owed", owed)
+    monkeypatch.setattr("postroom.core.consumer.systemd.Systemd.beat", probe)  # /healthz has the same check
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(190)
+    assert len(requests) == 1
+    time.sleep(60)
+    assert len(requests) == 2
+    assert set(answers) == {True}
+    assert simulated.stop(consumer) == 0
 
 
 @pytest.mark.rabbitmq

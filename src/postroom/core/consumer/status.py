@@ -92,8 +92,8 @@ class Status:
                     executor.send(GetStacks())
 
     def healthy(self) -> bool:
-        """Returns whether the watchdog is active and no queue is starved. An idle consumer is healthy, even during a
-        broker outage, unless the watchdog's request to the broker hangs."""
+        """Returns whether the watchdog is active and no queue is starved, so False only if a restart could help. An
+        idle consumer is healthy, even during a broker outage."""
         return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._queues))
 
     def reports(self) -> list[WorkerReport]:

@@ -15,6 +15,7 @@ log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 10.0  # seconds
 MAX_CHECKS: Final = 6  # checks in a row that find undelivered events, before the watchdog acts
+ANSWER_TIMEOUT: Final = 10.0  # seconds without an answer, after which the broker counts as unavailable
 OVERDUE: Final = 30.0  # seconds without a check, after which the watchdog itself counts as stuck
 
 
@@ -49,7 +50,7 @@ class Watchdog:
 
     @property
     def is_active(self) -> bool:
-        """Whether the watchdog has completed a check recently."""
+        """Whether the watchdog has completed a check recently, or is waiting for the broker."""
         return time.monotonic() - self._checked < OVERDUE
 
     def waits(self, queue: str) -> bool:
@@ -89,7 +90,17 @@ class Watchdog:
     async def _owed(self, queue: QueueState) -> int:
         if queue.arrived or queue.prefetch is None:
             return 0
+        request = asyncio.create_task(self._session.owed(queue.name))
         try:
-            return await self._session.owed(queue.name)
+            # A restart does not cure a broker that hangs, so the consumer stays healthy meanwhile. The request is not
+            # repeated, because each one may occupy a thread until the broker answers.
+            while True:
+                await asyncio.wait([request], timeout=ANSWER_TIMEOUT)
+                if request.done():
+                    return request.result()
+                self._checked = time.monotonic()
+                self._waiting.clear()
         except BrokerError:  # the session repairs and logs its connection itself
             return 0
+        finally:
+            request.cancel()
