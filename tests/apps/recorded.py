@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from postroom import BatchWorker, Queue, assign_queue, current_event, queue_json_publish
+from postroom import BatchWorker, Bury, Queue, Retry, assign_queue, current_event, queue_json_publish
 
 orders = Queue("orders", dict, search_by=["order", "lines.sku"], keep_details=True, max_attempts=2, backoff=0.01)
 mails = Queue("mails", int, search_by=".")
@@ -44,6 +44,15 @@ def order(payload):
         case "log secrets":
             for text in ("card 4242", "password hunter2", "the logger drops this", "the handler drops this"):
                 filtered.warning(text)
+        case "bury":
+            raise Bury("McDonald: no card\nMcDonald: no address") from KeyError("McDonald")
+        case "retry":
+            raise Retry("McDonald: no card", after=0, max_attempts=1)
+        case "bury with a type":  # as a Celery task does
+            try:
+                raise KeyError("McDonald")
+            except KeyError as error:
+                raise Bury(f"KeyError: {error}") from error
         case "crash":
             os._exit(3)
         case "hang":

@@ -64,6 +64,16 @@ def test_a_queue_keeps_details_and_its_events_name_what_they_publish(stage, flag
     assert (child.queue, child.parent_queue, child.fields) == ("mails", "orders", {".": ["2"]})
 
 
+def test_a_stream_gets_no_reason_that_only_looks_like_a_type(anywhere):  # noqa: F811
+    store = store_at(anywhere)
+    ids = anywhere.publish("orders", *({"do": do} for do in ("bury", "retry", "bury with a type", "fail")))
+    consumer = anywhere.consumer("--queue", "orders", app=APP)
+    anywhere.until(lambda: all(store.find(id=id, outcome="buried") for id in ids))
+    assert anywhere.stop(consumer) == 0
+    name = "" if anywhere.url.startswith("amqp") else "McDonald"
+    assert [store.find(id=id)[0].error.partition(":")[0] for id in ids] == [name, name, "KeyError", "ValueError"]
+
+
 def test_log_lines_are_kept_as_filters_have_left_them(stage):  # noqa: F811
     (event,) = stage.publish("orders", {"order": 1, "log": 0, "do": "log secrets"})
     consumer = stage.consumer("--queue", "orders", app=APP)
