@@ -31,6 +31,28 @@ def test_a_short_delay_ends_in_time(site: PostgreSQL, broker: Broker, queue: str
     assert ids(consumer.next(queue, 1)) == [first.message.id]
 
 
+@pytest.mark.parametrize("cause", ["lock", "late commit"])
+def test_an_overdue_event_becomes_ready_while_others_keep_falling_due(
+    site: PostgreSQL, broker: Broker, queue: str, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_thread, "OVERDUE", 1.0)
+    broker.declare(queue)
+    insert = """
+        INSERT INTO postroom.delayed (due, published, lane, id, headers, body)
+        SELECT extract(epoch FROM now()) + n * %s, 0, %s, %s, '{}', '' FROM generate_series(1, %s) n
+    """
+    url = site.server.address(site.database)
+    with psycopg.connect(url) as slow, psycopg.connect(url, autocommit=True) as quick:
+        slow.execute(insert, (-60, queue, "overdue", 1))
+        if cause == "lock":
+            slow.commit()
+            slow.execute("SELECT FROM postroom.delayed FOR UPDATE")
+        quick.execute(insert, (0.2, queue, "punctual", 300))
+        consumer = site.consumer()
+        consumer.take(queue, 5, prefetch=500)
+    assert any(ids(consumer.next(queue, 1)) == ["overdue"] for _ in range(40))
+
+
 @pytest.mark.usefixtures("no_looks")
 def test_claims_that_were_given_back_follow_one_another(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(8), 0, 30)

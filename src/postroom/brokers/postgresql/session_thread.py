@@ -287,8 +287,9 @@ class PostgreSQLThread(SessionThread):
         else:
             self._poll_at = now + FAST_POLL_INTERVAL - (now + self._phase) % FAST_POLL_INTERVAL
         self._overdue = OVERDUE
-        if now >= self._all_at and not self._promoted_until:
+        if now >= self._all_at:
             self._overdue = math.inf
+            self._promoted_until = 0.0  # Under steady traffic, every poll follows a promotion.
             self._all_at = now + OVERDUE
         if self._previous:
             self._adopt(connection)
