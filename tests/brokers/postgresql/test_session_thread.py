@@ -182,3 +182,14 @@ def test_a_look_finds_events_that_nobody_has_announced(
         for connection, name in ((quick, "quick"), (first, "first"), (last, "last")):
             connection.commit()
             assert ids(consumer.next(queue, 1)) == [name]
+
+
+def test_expired_replies_beyond_one_batch_are_deleted_soon(site: PostgreSQL, broker: Broker, queue: str) -> None:
+    broker.declare(queue)
+    site.server.execute(
+        "INSERT INTO postroom.replies (expires, caller, id, body) SELECT 1, '', '', '' FROM generate_series(1, 1500)",
+        site.database,
+    )
+    site.consumer().subscribe(queue, 1)
+    count = "SELECT count(*) FROM postroom.replies"
+    eventually(lambda: site.server.value(count, site.database) == 0, "all expired replies are deleted", 30)

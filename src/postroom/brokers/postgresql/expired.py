@@ -16,6 +16,7 @@ from .schema import NOW
 
 TRIM_SIZE: Final = 2000
 """The maximum number of entries that one call deletes from a stream, which takes some ten milliseconds."""
+REPLY_BATCH_SIZE: Final = 1000
 
 # Each step is one lookup at the end of an index, however many entries a stream has.
 _STREAMS: Final = """
@@ -61,7 +62,9 @@ RETURNING last
 
 _REPLIES: Final = f"""
 DELETE FROM postroom.replies WHERE seq = ANY (ARRAY(
-    SELECT seq FROM postroom.replies WHERE expires < {NOW} ORDER BY expires LIMIT 1000 FOR UPDATE SKIP LOCKED))
+    SELECT seq FROM postroom.replies WHERE expires < {NOW}
+    ORDER BY expires LIMIT {REPLY_BATCH_SIZE} FOR UPDATE SKIP LOCKED))
+RETURNING seq
 """  # noqa: S608
 _QUESTIONS: Final = f"""
 DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
@@ -73,12 +76,12 @@ def delete_expired(connection: Connection) -> float:
     """Deletes a batch of expired data, and returns the seconds until it should be called again. Sessions and stream
     readers call it. Raises psycopg.Error."""
     with connection.round_trip() as trip:
-        trip.execute(_REPLIES)
+        replies = trip.execute(_REPLIES)
         trip.execute(_QUESTIONS)
         trip.commit()
         streams = trip.execute(_STREAMS)
         trip.commit()
-    more = False
+    more = len(replies.fetchall()) == REPLY_BATCH_SIZE
     for (stream,) in streams.fetchall():
         lock = lock_number(connection.server.schema, f"shorten {stream}")
         try:
