@@ -102,7 +102,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--in-process",
         action="store_true",
-        help="run the workers in this process, for debuggers and coverage: without time limits, reloading or status "
+        help="run the workers in this process, for debuggers or coverage: without most timeouts, reloading or status "
         "reports",
     )
 

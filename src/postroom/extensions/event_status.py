@@ -33,8 +33,8 @@ class EventStatus(ResponseStruct, frozen=True):
     - ``waiting``: it is a flow that waits for its parallel steps, or for ``notify_flow``
     - ``done``
     - ``dead``: it is a dead letter, or was one
-    - ``unknown``: it is not in its queue, and no result is kept. It is done, was cancelled, is still in an outbox, or
-      never existed. On RabbitMQ, a ready event without ``keep_results`` is ``unknown`` too
+    - ``unknown``: it is not in its queue, and no result is kept. For example, it is done, was cancelled, is still in
+      an outbox, or never existed. On RabbitMQ, a ready event without ``keep_results`` is ``unknown`` too
 
     Attributes:
         state: One of the states above.

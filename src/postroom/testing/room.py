@@ -122,7 +122,7 @@ class Room:
         """Runs the workers in this process until no event is left.
 
         JSON, middleware, retries and dead letters work as in production. Delayed and retried events run at once, in
-        order. There are no time limits.
+        order. Only the steps of async flows have time limits.
 
         Args:
             raises: Raises the first exception of a worker, after the event was rescheduled or buried. With False,

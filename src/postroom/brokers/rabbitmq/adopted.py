@@ -11,8 +11,8 @@ as always. Four things need care:
   loop for ever. Therefore a consumer replaces a redelivered event by a copy with the header ``messages.RETURNED``,
   which counts as one return. If the copy is redelivered too, that makes two, and the event becomes a suspect.
   Suspects need no count: see ``suspects``.
-- RabbitMQ 4 deletes an event of a quorum queue that is returned more than 20 times. Therefore a consumer
-  replaces an event by such a copy once it has been returned ``MAX_RETURNS`` times.
+- RabbitMQ 4 may delete an event of a quorum queue that is returned more than 20 times. Therefore a consumer
+  replaces an event by such a copy once ``MAX_RETURNS`` returns have been counted.
 """
 
 from typing import Final
