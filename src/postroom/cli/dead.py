@@ -1,7 +1,7 @@
 """Lists, shows, requeues or drops dead letters.
 
 ``dead`` counts them by queue and error. Errors that differ only in ids, numbers, slugs, user names, paths and quoted
-texts are usually one group, but status and error codes in common formats are kept apart. ``dead list Q`` lists
+texts are usually one group, but codes such as ``status 503`` are usually kept apart. ``dead list Q`` lists
 those of a queue, and ``dead show Q ID`` shows one with its payload and traceback.
 
 ``dead requeue Q`` sends dead letters back to their queue and resets their attempt counts, and ``dead drop Q`` deletes

@@ -1,4 +1,6 @@
-"""Moves all events and dead letters from another broker into this one.
+"""Moves events and dead letters from another broker into this one.
+
+Without Q, queues that the application does not declare may be left behind on RabbitMQ and in Celery's broker.
 
 The checkpoints of flows and the stored results move too. A request becomes a normal event.
 

@@ -1,8 +1,8 @@
 """Shows the events that are running on all hosts, with their run time and progress.
 
-The longest-running event comes first. Each is shown with its timeout and executor, and after a minute with the
-worker's stack. A consumer that is shutting down is marked ``stopping``. On RabbitMQ the command waits 2 seconds for
-answers.
+Each consumer reports up to 100 events for each queue. The longest-running event comes first. Each is shown with its
+timeout and executor, and after a minute the longest-running ones also show the worker's stack. A consumer that is
+shutting down is marked ``stopping``. On RabbitMQ the command waits 2 seconds for answers.
 """
 
 import sys

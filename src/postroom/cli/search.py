@@ -49,7 +49,7 @@ MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; without it, all events")
+    parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; omit it to list events")
     parser.add_argument("--queue", metavar="Q", default="", help="only in this queue, and a flow's parallel steps")
     parser.add_argument("--state", choices=SEARCH_STATES, action="append", help="only in this state; can be repeated")
     parser.add_argument(

@@ -26,7 +26,7 @@ _CLASS: Final = r"""(?ix)
 @lru_cache(1000)
 def signature(error: str, step: str = "") -> str:
     """Returns an error, or the reason of a dead letter, with "…" in the place of everything that varies from event to
-    event: ids, numbers, names, paths and quoted texts. Status codes and error codes stay. Errors with the same
+    event: ids, numbers, names, paths and quoted texts. Recognized status and error codes stay. Errors with the same
     signature belong to one group. It begins with the ``step`` of a flow that has failed, if there is one."""
     error = raised(error, step)[:MAX_LENGTH]
     end = found.end() if (found := re.match(_CLASS, error)) else 0

@@ -57,7 +57,7 @@ _IDENTIFIER: Final = r"""(?x)
 
 def without_identifiers(message: str, placeholder: str) -> str:
     """Returns the message with the placeholder for each number, id, slug, user name, address, path and quoted text.
-    Status codes and error codes stay. The caller limits the message's length."""
+    Recognized status and error codes stay. The caller limits the message's length."""
 
     def replace(part: re.Match[str]) -> str:
         if part["code"] or (part["word"] and not _compiled(_IDENTIFIER).search(part["word"])):
