@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, eventually
 from tests.project import Project
 
 SETTINGS = """
@@ -101,6 +101,18 @@ def descendants(pid: int) -> list[int]:
     except OSError:
         return []
     return [int(child) for child in children] + [each for child in children for each in descendants(int(child))]
+
+
+def test_programs_go_on_when_nobody_reads_the_output(local: Project) -> None:
+    programs = {"talk": [sys.executable, "-c", "for _ in range(2000): print('x' * 1000)\nopen('done', 'w')"]}
+    (local.folder / "shop" / "__init__.py").write_text(SETTINGS.format(programs=programs, folder=str(local.folder)))
+    command = [sys.executable, "-m", "postroom", "run"]
+    with subprocess.Popen(command, cwd=local.folder, env=local.environment, stdout=subprocess.PIPE) as process:
+        process.stdout.close()
+        try:
+            eventually((local.folder / "done").exists)
+        finally:
+            process.terminate()
 
 
 def test_workers_and_programs_run_together_and_end_together(local: Project, run: Callable[..., Running]) -> None:

@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+from contextlib import suppress
 from typing import Final
 
 from postroom.base.text.printable import safe_coloured
@@ -27,10 +28,12 @@ class Output:
     def line(self, program: str, line: bytes) -> None:
         """Prints one line of a program's output, which is given without its newline."""
         text = line.decode("utf-8", "backslashreplace")
-        if self._as_json:
-            print(self._object(program, text), flush=True)
-        else:
-            print(self._prefixes[program] + safe_coloured(text.removesuffix("\r")), flush=True)
+        # If the reader has gone, the line is dropped, so that the program does not block on a full pipe.
+        with suppress(BrokenPipeError):
+            if self._as_json:
+                print(self._object(program, text), flush=True)
+            else:
+                print(self._prefixes[program] + safe_coloured(text.removesuffix("\r")), flush=True)
 
     def _object(self, program: str, text: str) -> str:
         try:
