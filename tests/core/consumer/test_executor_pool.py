@@ -163,6 +163,15 @@ def test_a_recycled_worker_has_the_grace_period_to_stop(simulated: SimulatedStag
     assert [effect["pid"] for effect in simulated.effects("stopped")] == [executor]
 
 
+@pytest.mark.parametrize("header", ["postroom-suspect", "postroom-crashes"])
+def test_an_oversized_suspect_is_buried_without_a_run(stage: Stage, header: str) -> None:
+    (event,) = stage.publish("plain", b'{"n": 1' + b" " * 2000 + b"}", headers={header: 1})
+    stage.consumer("--all")
+    stage.until(lambda: stage.dead("plain") or stage.ns("begin"))
+    assert not stage.ns("begin")
+    assert "max_bytes is 1000" in stage.reasons("plain")[event]
+
+
 def test_in_process(stage: Stage, tmp_path: Path) -> None:
     stage.publish("plain", {"n": 1}, {"n": 2, "do": "fail"}, b"rubbish", b'"' + b"x" * 2000 + b'"')
     stage.publish("tasks", {"n": 3})

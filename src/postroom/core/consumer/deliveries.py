@@ -206,7 +206,9 @@ class Deliveries:
 
     def _divert_suspect(self, event: InFlightEvent, queue: QueueState) -> bool:
         """Counts a crash for the event, quarantines it or marks it as a suspect, if it may have caused a crash.
-        Returns whether it did; otherwise the event can run normally."""
+        Returns whether it did; otherwise the event is treated as new."""
+        if len(event.delivery.message.body) > queue.declaration.max_bytes:
+            return False  # It is buried without a run.
         headers = event.delivery.message.headers
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
         blameless = queue.after_outage or queue.outlasts
