@@ -17,19 +17,22 @@ from .app_and_broker import broker_for
 from .input import positive
 from .output import table
 
+DEFAULT_COUNT = 50
+
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "name", metavar="Q", nargs="?", default="", help="only this queue's changes, without commands for all queues"
     )
-    parser.add_argument("-n", metavar="N", type=positive, default=50, help="how many; %(default)s by default")
+    parser.add_argument("-n", metavar="N", type=positive, help=f"how many; {DEFAULT_COUNT} by default")
     parser.add_argument("--json", action="store_true", help="print one JSON object per change")
 
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    latest = audit_entries(broker, args.n + 1, args.name)
-    entries = latest[: args.n][::-1]
+    count = args.n or DEFAULT_COUNT
+    latest = audit_entries(broker, count + 1, args.name)
+    entries = latest[:count][::-1]
     if args.json:
         for entry in entries:
             show(json_line(entry))
@@ -40,5 +43,5 @@ def run(args: Any) -> None:
         ]
         shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
         show(shown or f"no change is recorded in the last {span(audit_retention(broker))}")
-    if len(latest) > args.n:
-        show("there are older changes; -n N shows more", file=sys.stderr if args.json else sys.stdout)
+    if args.n is None and len(latest) > count:
+        show("there are older changes; -n N shows more", file=sys.stderr)

@@ -2,6 +2,7 @@
 
 import json
 import logging
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -39,10 +40,11 @@ def test_a_change_that_cannot_be_recorded_is_logged(tmp_path: Path, caplog: pyte
 
 
 def test_the_command_says_when_it_omits_older_changes(local: Project) -> None:
+    with closing(connect(local.broker)) as broker:
+        for _ in range(50):
+            audit.record_change(broker, audit.Actor("grace", "command"), "pause", "mails", "paused mails")
+    assert local.command("audit").err == ""
     local.ok("pause", local.invites)
-    local.ok("resume", local.invites)
-    hint = "there are older changes; -n N shows more\n"
-    assert hint not in local.ok("audit", "-n", "2")
-    assert local.ok("audit", "-n", "1").endswith(hint)
-    result = local.command("audit", "-n", "1", "--json")
-    assert (json.loads(result.out)["action"], result.err) == ("resume", hint)
+    result = local.command("audit", "--json")
+    assert (len(result.out.splitlines()), result.err) == (50, "there are older changes; -n N shows more\n")
+    assert local.command("audit", "-n", "1").err == ""
