@@ -177,7 +177,7 @@ GROUPS: Final = (
     ),
     Group(
         Support.WITHOUT_EFFECT,
-        "only --grace limits the time that tasks have at a shutdown",
+        "--grace sets how long a shutdown waits for tasks",
         settings="worker_soft_shutdown_timeout worker_enable_soft_shutdown_on_idle",
     ),
     Group(

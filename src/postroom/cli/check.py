@@ -67,8 +67,8 @@ def add_arguments(parser: Any) -> None:
         "names",
         metavar="Q",
         nargs="*",
-        help="only these queues, and problems that concern no queue. For live: [HOST:]PORT of each live server; by "
-        "default the one on this machine",
+        help="only these queues; most general problems are then left out. For live: [HOST:]PORT of each live "
+        "server; by default the one on this machine",
     )
     parser.add_argument(
         "--burst",
@@ -89,8 +89,8 @@ def add_arguments(parser: Any) -> None:
         parser,
         "--stuck",
         Bounds().stuck,
-        "CRITICAL if events wait in an unpaused queue and none was finished for this long (longer for slow or "
-        "rate-limited queues)",
+        "how long consumers may finish none of the waiting events before the queue can be reported as stuck, which "
+        "is CRITICAL (longer for slow or rate-limited queues)",
     )
     parser.add_argument(
         "--dead",

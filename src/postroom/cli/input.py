@@ -43,8 +43,8 @@ def add_pool_size(parser: Any) -> None:
         "--processes",
         metavar="N",
         type=up_to(256),
-        help="non-dedicated queues share a pool of at most N executors (1-256); with only --threads, one per core. "
-        "A queue may be split off, as when its worker needs the main thread",
+        help="non-dedicated queues share a pool of at most N executors (1-256); with only --threads, one per core, "
+        "or just one for deploy kubernetes. A queue may be split off, as when its worker needs the main thread",
     )
     parser.add_argument(
         "--threads",
