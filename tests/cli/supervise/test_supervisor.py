@@ -222,3 +222,11 @@ def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
     running.process.wait(PATIENCE)
     assert all_gone([importer])
     assert "Traceback" not in running.printed()
+
+
+def test_a_program_is_restarted_although_its_child_holds_its_output(run: Callable[..., Running]) -> None:
+    running = run("--grace", "1", web=["sh", "-c", "sleep 600 & echo child $!; sleep 0.3; exit 3"])
+    child = int(running.until(r"child (\d+)$")[1])
+    running.until(r"(?s)ended with status 3 .* child \d+$")
+    assert all_gone([child])
+    assert running.end() == 0

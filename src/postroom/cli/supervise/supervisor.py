@@ -18,6 +18,7 @@ from .orphan_guard import guard
 from .output import MAX_LINE_LENGTH, Output
 
 KILL_AFTER: Final = 5.0  # seconds after the grace, in which a consumer closes its connection
+EXIT_CHECK_INTERVAL: Final = 0.5  # seconds
 CRASH_LOOP: Final = 5  # this many early exits in a row are reported as a crash loop
 
 
@@ -114,7 +115,10 @@ class Supervisor:
         if self._stopping:  # the shutdown began while it was starting, so it has done no work yet
             _kill_group(process.pid)
         pumping = asyncio.ensure_future(self._forward_output(program, process))
-        await process.wait()
+        exited = asyncio.ensure_future(process.wait())
+        while process.returncode is None:  # wait() also waits for the pipe, which a child may keep open
+            await asyncio.wait([exited], timeout=EXIT_CHECK_INTERVAL)
+        exited.cancel()
         _kill_group(process.pid)  # processes that it left
         guarding.communicate(b"\n")
         del self._running[program.name]
