@@ -229,3 +229,34 @@ def test_a_filter_for_finished_attempts_does_not_override_the_state(local: Proje
     assert (result.status, result.out) == (2, "")
     assert "only finished attempts" in result.err
     local.ok("search", option, "--state=finished")
+
+
+CROWDED = """
+import asyncio
+from postroom import Queue, assign_queue
+
+@assign_queue(Queue("crowded", dict), concurrency=120)
+async def work(event: dict) -> None:
+    open(f"started-{event['number']}", "w").close()
+    await asyncio.sleep(600)
+"""
+
+
+def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(local: Project) -> None:
+    (local.folder / "shop" / "workers.py").write_text(CROWDED)
+    broker = connect(local.broker)
+    broker.publish("crowded", [event({"number": number}) for number in range(120)], 0, PATIENCE)
+    consumer = local.start("process_queue", "--queue", "crowded", "--grace", "1")
+
+    def found(state: str) -> tuple[list[str], bool]:
+        result = search_events(broker, SearchQuery(queue="crowded", states=(state,)), 200, PATIENCE)
+        return sorted(hit.label for hit in result.hits), "at most 100" in "".join(result.gaps)
+
+    try:
+        eventually(lambda: len(list(local.folder.glob("started-*"))) == 120, consumer)
+        eventually(lambda: found("running") == (["in hand"] * 20 + ["running"] * 100, True), consumer)
+        eventually(lambda: found("ready") == (["in hand"] * 20, True), consumer)
+    finally:
+        broker.close()
+        consumer.terminate()
+        consumer.communicate(timeout=PATIENCE)

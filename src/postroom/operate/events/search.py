@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from postroom.base.formatting import counted, moment
+from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
@@ -339,7 +340,8 @@ class _Search:
     def _in_hand(self, held: dict[tuple[str, str], SearchHit], consumers: dict[str, int]) -> None:
         """Adds the events in ``held`` as hits, after asking the consumers which of them run; the others are
         prefetched, and count as ready. If the broker does not show events in hand, the consumers' running events are
-        matched by id and name. ``consumers`` has their number for each queue."""
+        matched by id and name. ``consumers`` has their number for each queue. If a consumer runs more events than it
+        names, the unnamed ones match either state."""
         sees = self._broker.shows_events
         if not (held or (not sees and EventState.RUNNING in self._query.states)):
             return
@@ -352,6 +354,7 @@ class _Search:
             self.result.gaps.append(f"The consumers could not be asked: {error}")
         running = {(report.queue, each.event): (each, report) for report in reports for each in report.running}
         answers = Counter(report.queue for report in reports)
+        partly_named = {report.queue for report in reports if report.started > len(report.running)}
         for (queue, event), (each, _) in running.items() if not sees else ():
             if self._matches(queue, False, Message(event, b"", {h.NAME: each.name}, 0.0)):
                 held[queue, event] = SearchHit(queue, event, EventState.RUNNING, None, each.name)
@@ -359,10 +362,18 @@ class _Search:
             if key in running:
                 each, report = running[key]
                 hit.at, hit.host, hit.mark = time.time() - each.seconds, report.consumer, b""
+            elif hit.queue in partly_named and EventState.READY not in self._query.states:
+                hit.at, hit.detail, hit.mark = None, EventState.IN_HAND, b""
             elif answers[hit.queue] >= max(1, asked.get(hit.queue, 0)):
                 hit.state, hit.detail = EventState.READY, EventState.IN_HAND
             if hit.state in self._query.states:
                 self._add(hit)
+        if partly_named and (not sees or held.keys() - running.keys()):
+            others = "are shown as in hand, and may be running or waiting" if sees else "were not searched"
+            self.result.gaps.append(
+                f"A consumer names at most {MAX_RUNNING} running events of a queue, and only the first of a batch. "
+                f"The other events that consumers of {_listed(sorted(partly_named))} hold {others}."
+            )
         if not sees and asked and not self._is_list:
             self.result.gaps.append(
                 "RabbitMQ does not show the events that consumers hold. Running ones were searched by id and "
