@@ -143,3 +143,14 @@ def test_a_slow_network_is_not_mistaken_for_a_queue_that_answers_late(
             began = time.monotonic()
             assert broker.look_in_hand(queue, "absent") is None
             assert time.monotonic() - began < PATIENCE
+
+
+def test_a_move_deletes_cancelled_events_and_keeps_dead_letters(rabbit_vhost: str) -> None:
+    queue, sent, moved = new_queue(), messages(3), {False: [], True: []}
+    with closing(connect(rabbit_vhost)) as broker:
+        broker.publish(queue, sent, 0, PATIENCE)
+        assert broker.cancel(queue, sent[0].id, False) is None
+        broker.add_dead(queue, sent[:1])
+        broker.move_out(queue, lambda events, delay, dead: moved[dead].extend(ids(events)))
+        assert moved == {False: ids(sent[1:]), True: ids(sent[:1])}
+        assert broker.peek(queue, 3) == []

@@ -239,3 +239,23 @@ def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Pa
         connection.channel().queue_delete("cut-off.dead")
     broker.add_dead("cut-off", [Message(new_id(), b"{}", {}, time.time())])
     assert broker.figures("cut-off").dead == 1
+
+
+@pytest.mark.usefixtures("steady_rates")
+def test_shards_and_urgent_queues_count_for_in_hand_and_rate(node: RabbitNode, broker: Broker) -> None:
+    broker.declare("spread")
+    broker.declare("spread", keys=True)
+    parts = [topology.shards("spread")[0], topology.urgent("spread")]
+    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
+        channel = connection.channel()
+        for name in parts:
+            channel.basic_consume(name, lambda its, method, _, body: body and its.basic_ack(method.delivery_tag))
+            channel.basic_publish("", name, b"")  # An empty message stays in hand.
+        eventually(lambda: broker.figures("spread").in_hand == 2)
+
+        def leaves() -> bool:
+            channel.basic_publish("", parts[0], b"{}")
+            connection.process_data_events(0.05)
+            return (broker.figures("spread").rate or 0) > 0
+
+        eventually(leaves)

@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
-from msgspec import structs
-
 from postroom.base.system.threads import on_new_loop
 from postroom.base.url import masked
 from postroom.base.wire.message import Message
@@ -150,8 +148,7 @@ class RabbitMQBroker(Broker):
             answers |= self._request(control.all_figures, left, self._declared)
         for queue, figures in answers.items():
             if queue in samples and isinstance(figures, Figures):
-                sample = samples[queue]
-                answers[queue] = structs.replace(figures, in_hand=sample.in_hand, rate=sample.rate)
+                answers[queue] = control.with_activity(figures, samples, queue)
         return {queue: answers[queue] for queue in queues}
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
@@ -233,7 +230,7 @@ class RabbitMQBroker(Broker):
         return on_new_loop(lambda: self._reader.risk(topology.dead(queue), topology.EXCHANGE), "postroom-control")
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
-        self._request(control.move_out, self._reader, queue, receive)
+        self._request(control.move_out, self._connect, self._reader, queue, receive)
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
         self._request(dead_letters.add_dead, queue, letters)

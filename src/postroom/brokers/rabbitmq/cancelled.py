@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.headers import is_continuation
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.stream import CANCELLED, STREAM_RETENTION
 from postroom.errors import BrokerError
@@ -54,6 +55,11 @@ class CancelledEvents:
         self.known[event] = None
         if len(self.known) > MAX_REMEMBERED:
             del self.known[next(iter(self.known))]
+
+    def includes(self, queue: str, event: Message) -> bool:
+        """Returns whether the event was cancelled. An event that continues the work of another has the same id, and
+        must run even then."""
+        return CancelledEvent(queue, event.id) in self.known and not is_continuation(event.headers)
 
     async def read(self) -> None:
         """Adds the events in the stream of cancellations to ``known``, if the stream exists. Uses a separate

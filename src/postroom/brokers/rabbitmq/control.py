@@ -7,6 +7,8 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from msgspec import structs
+
 from postroom.base.system.threads import on_new_loop
 from postroom.base.wire.reserved_names import records_starts
 from postroom.brokers.interface.administration import MoveCallback
@@ -15,8 +17,10 @@ from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
 from . import dead_letters, delays, notices, readers, starts, suspects, topology
-from .amqp.connection import Connection
+from .amqp.connection import Connection, NotPermitted
 from .browse import Seen, visit
+from .cancelled import CancelledEvents
+from .connecting import Connect, log
 from .delayed_events import due_in, visit_unroutable
 from .rotation import CarefulReader
 
@@ -92,17 +96,26 @@ async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figure
 
 def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figures | None:
     """Returns the queue's figures from the management API's samples, or None if a sample is missing."""
-    names = [queue, *topology.shards(queue)]
-    own = {
-        name: samples[name]
-        for name in (topology.dead(queue), *names, *map(topology.urgent, names))
-        if name in samples
-    }
+    own = {name: samples[name] for name in (topology.dead(queue), *_parts(queue)) if name in samples}
     if queue not in own or topology.dead(queue) not in own or any(sample.ready is None for sample in own.values()):
         return None
     found = {name: (each.ready or 0, each.consumers or 0) for name, each in own.items()}
     found[topology.dead(queue)] = own[topology.dead(queue)].total, 0
     return _figures(queue, found, paused)
+
+
+def with_activity(figures: Figures, samples: "Mapping[str, Sample]", queue: str) -> Figures:
+    """Returns the figures with ``in_hand`` and ``rate``, summed over the queue, its shards and its urgent queues."""
+    own = [samples[name] for name in _parts(queue) if name in samples]
+    in_hand = [each.in_hand for each in own if each.in_hand is not None]
+    rates = [each.rate for each in own if each.rate is not None]
+    return structs.replace(figures, in_hand=sum(in_hand) if in_hand else None, rate=sum(rates) if rates else None)
+
+
+def _parts(queue: str) -> list[str]:
+    """Returns the names of all RabbitMQ queues that can hold ready events of ``queue``."""
+    names = [queue, *topology.shards(queue)]
+    return [*names, *map(topology.urgent, names)]
 
 
 def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> Figures:
@@ -143,15 +156,23 @@ async def purge(connection: Connection, queue: str) -> int:
         return sum([(await channel.call("queue_purge", queue=name)).message_count for name in names])
 
 
-async def move_out(connection: Connection, reader: CarefulReader, queue: str, receive: MoveCallback) -> None:
+async def move_out(
+    connection: Connection, connect: Connect, reader: CarefulReader, queue: str, receive: MoveCallback
+) -> None:
     """Passes the queue's ready events, delayed events and dead letters to ``receive`` in batches, and deletes each
-    batch afterwards. Events that arrive meanwhile may stay."""
+    batch afterwards. Cancelled events are only deleted. Events that arrive meanwhile may stay."""
+    cancelled = CancelledEvents(connect)
+    try:
+        await cancelled.read()
+    except NotPermitted as error:
+        log.warning("%s: events that were cancelled while they waited are moved too, and may run: %s", queue, error)
 
     async def take(due: Callable[[Seen], float | None], dead: bool, page: list[Seen]) -> list[SweepAction]:
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]
         for delay, group in groupby(events, lambda one: one[0]):
-            if delay is not None:
-                await asyncio.to_thread(receive, [event for _, event in group], delay, dead)
+            batch = [event for _, event in group if dead or not cancelled.includes(queue, event)]
+            if delay is not None and batch:
+                await asyncio.to_thread(receive, batch, delay, dead)
         return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]
 
     def remaining(event: Seen) -> int:

@@ -223,11 +223,8 @@ class RabbitMQSession(Session):
         return self._starts[queue]
 
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
-        """Deletes the events that were cancelled, and returns the others. An event that continues the work of another
-        has the same id, and must run even then."""
-        known = self._cancelled.known
-        gone = [each for each in deliveries if CancelledEvent(each.queue, each.message.id) in known]
-        gone = [each for each in gone if not h.is_continuation(each.message.headers)]
+        """Deletes the events that were cancelled, and returns the others."""
+        gone = [each for each in deliveries if self._cancelled.includes(each.queue, each.message)]
         for delivery in gone:
             log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, delivery.message.id)
         self.ack(gone)
