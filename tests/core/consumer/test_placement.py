@@ -262,3 +262,17 @@ def test_a_constructor_that_hangs_after_recycling_keeps_the_others_serial(simula
     simulated.until(lambda: 301 in simulated.ns())
     assert sorted(simulated.ns()) == [*range(210), 300, 301]
     assert simulated.stop(consumer) == 0
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_until_empty_retries_a_moved_worker_after_the_slow_start(simulated: SimulatedStage, recovers: bool) -> None:
+    consumer = start_with(simulated, "slow-sms", "--until-empty")
+    simulated.until(lambda: "sms" in [each["queue"] for each in simulated.effects("init")])
+    away(simulated, "mail", "its first instance holds the port")
+    simulated.until(lambda: tries(simulated, "mail") >= 7)  # the backoff has grown
+    time.sleep(0.5)
+    if recovers:
+        mended(simulated, "mail")
+    (simulated.folder / "slow-sms").unlink()
+    assert consumer.wait(PATIENCE) == (0 if recovers else 1)
+    assert (1 in simulated.ns()) == recovers

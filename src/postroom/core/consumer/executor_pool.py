@@ -88,6 +88,7 @@ class ExecutorPool:
         self._members: list[ExecutorProcess] = []
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
         self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # each waits for the exit of its key
+        self._held_up: list[QueueState] = []  # the queues that have left during a slow start
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -300,6 +301,8 @@ class ExecutorPool:
         self._log.executor_started(self.names)
         if executor.alone:
             return
+        while self._held_up:  # their workers may have held a lock or a port here, so only the next failure counts
+            self._held_up.pop().cannot_start = ""
         self._retiring = dict.fromkeys(self._retiring, True)
         self._end_replaced()
         if not self.first_start.done():
@@ -327,6 +330,7 @@ class ExecutorPool:
             for former in self._retiring:
                 for name in former.slots.keys() & others:
                     self._deliveries.queues[name].former = former
+            self._held_up = [queue for queue in self.served if queue.name in others]
             self._give_away(dict.fromkeys(others, HELD_UP))
         else:
             log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
