@@ -25,7 +25,6 @@ class Brittle(Worker[Act]):
 
     def __init__(self) -> None:
         super().__init__()
-        note("init", queue=self.name)
         if (folder() / f"fatal-{self.name}").exists():
             os.kill(os.getpid(), signal.SIGKILL)
         while (folder() / f"slow-{self.name}").exists():

@@ -1,7 +1,6 @@
 """A queue whose worker cannot start stands still alone; the others of its executor go on."""
 
 import signal
-import time
 
 import pytest
 
@@ -214,22 +213,9 @@ def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage,
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.parametrize("slow", QUEUES[1:])
-def test_a_slow_constructor_finishes_while_the_other_queues_move(simulated: SimulatedStage, slow: str) -> None:
-    consumer = start_with(simulated, f"slow-{slow}", "--until-empty")
-    simulated.until(lambda: len(simulated.ns()) == 3)
-    assert f"the worker of {slow} is still starting" in simulated.log()
-    time.sleep(60)
-    (simulated.folder / f"slow-{slow}").unlink()
-    assert consumer.wait(PATIENCE) == 0
-    assert sorted(simulated.ns()) == [0, 1, 2, 3]
-    assert [each["queue"] for each in simulated.effects("init")].count(slow) == 1
-    assert len(simulated.effects("start")) == len(simulated.effects("stop"))
-    assert "cannot start" not in simulated.log()
-
-
-def test_a_pool_with_a_size_waits_for_a_slow_constructor(simulated: SimulatedStage) -> None:
-    start_with(simulated, "slow-mail", "--processes", "1")
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")])
+def test_a_slow_constructor_is_logged_and_awaited(simulated: SimulatedStage, flags: tuple[str, ...]) -> None:
+    start_with(simulated, "slow-mail", *flags)
     simulated.until(lambda: "the worker of mail is still starting after 10 s, and holds up" in simulated.log())
     (simulated.folder / "slow-mail").unlink()
     simulated.until(lambda: len(simulated.ns()) == 4)
@@ -247,32 +233,3 @@ def test_a_reload_waits_for_a_slow_constructor(simulated: SimulatedStage) -> Non
     for queue in QUEUES:
         simulated.publish(queue, {"n": 4})
     simulated.until(lambda: len(simulated.ns()) == 8)
-
-
-def test_a_constructor_that_hangs_after_recycling_keeps_the_others_serial(simulated: SimulatedStage) -> None:
-    consumer = simulated.consumer("--all", app=APP)
-    simulated.publish("sms", {"n": 300, "do": "gate"}, {"n": 301})
-    simulated.until(lambda: 300 in simulated.ns("begin"))
-    (simulated.folder / "slow-mail").touch()
-    simulated.publish("sound", *({"n": n} for n in range(210)))
-    simulated.until(lambda: len(simulated.ns()) >= 210)
-    time.sleep(1)
-    assert 301 not in simulated.ns("begin")
-    simulated.open_gate()
-    simulated.until(lambda: 301 in simulated.ns())
-    assert sorted(simulated.ns()) == [*range(210), 300, 301]
-    assert simulated.stop(consumer) == 0
-
-
-@pytest.mark.parametrize("recovers", [True, False])
-def test_until_empty_retries_a_moved_worker_after_the_slow_start(simulated: SimulatedStage, recovers: bool) -> None:
-    consumer = start_with(simulated, "slow-sms", "--until-empty")
-    simulated.until(lambda: "sms" in [each["queue"] for each in simulated.effects("init")])
-    away(simulated, "mail", "its first instance holds the port")
-    simulated.until(lambda: tries(simulated, "mail") >= 7)  # the backoff has grown
-    time.sleep(0.5)
-    if recovers:
-        mended(simulated, "mail")
-    (simulated.folder / "slow-sms").unlink()
-    assert consumer.wait(PATIENCE) == (0 if recovers else 1)
-    assert (1 in simulated.ns()) == recovers

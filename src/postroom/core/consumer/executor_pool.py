@@ -17,7 +17,6 @@ from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
-    SLOW_START,
     Declared,
     Done,
     Failed,
@@ -51,7 +50,7 @@ from .timers import Timers
 log = logging.getLogger("postroom")
 
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
-HELD_UP: Final = "the worker of another queue is slow to start"
+SLOW_START: Final = 10.0  # seconds after which a worker that is still starting is logged
 
 
 class ExecutorPool:
@@ -59,8 +58,7 @@ class ExecutorPool:
 
     ``start`` starts the executors, and ``serve`` begins to take events. The future ``first_start`` resolves when the
     first start has succeeded or failed, with the error of each queue that failed. If only some workers cannot start,
-    the pool passes their queues and errors to ``split``, and continues with the rest. If one is slow to start, the
-    pool keeps that queue and passes on the rest.
+    the pool passes their queues and errors to ``split``, and continues with the rest.
     """
 
     def __init__(
@@ -88,7 +86,6 @@ class ExecutorPool:
         self._members: list[ExecutorProcess] = []
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
         self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # each waits for the exit of its key
-        self._held_up: list[QueueState] = []  # the queues that have left during a slow start
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -301,8 +298,6 @@ class ExecutorPool:
         self._log.executor_started(self.names)
         if executor.alone:
             return
-        while self._held_up:  # their workers may have held a lock or a port here, so only the next failure counts
-            self._held_up.pop().cannot_start = ""
         self._retiring = dict.fromkeys(self._retiring, True)
         self._end_replaced()
         if not self.first_start.done():
@@ -317,21 +312,14 @@ class ExecutorPool:
             self._timers.at(timer, SLOW_START, partial(self._starts_slowly, executor))
 
     def _starts_slowly(self, executor: ExecutorProcess) -> None:
-        """Logs the worker that is still starting, and moves the other queues to a new pool. The start may yet
-        succeed, so it is not interrupted, and a pool with a size does not grow for it."""
+        """Logs the worker that is still starting. The other queues are not moved, because those of their workers
+        that have started may hold a port or a lock."""
         if self.stopping or executor.stopping or executor.status is not None:
             return
         text = f"the worker of {executor.starting} is still starting after {SLOW_START:g} s"
         others = [name for name in self.names if name != executor.starting]
         if not others or executor.alone or executor.starting not in self.names:
             log.warning("%s", text)
-        elif self._size.threads is None:
-            log.warning("%s, so another executor takes over %s", text, in_short(others))
-            for former in self._retiring:
-                for name in former.slots.keys() & others:
-                    self._deliveries.queues[name].former = former
-            self._held_up = [queue for queue in self.served if queue.name in others]
-            self._give_away(dict.fromkeys(others, HELD_UP))
         else:
             log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
 
@@ -348,7 +336,7 @@ class ExecutorPool:
 
     def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
         reasons = {name: reason for name, reason in reasons.items() if name in self.names}
-        if (executor.alone and reasons) or len(reasons) == len(self.declarations):
+        if executor.alone or len(reasons) == len(self.declarations):
             executor.end()
             # Workers that need the main thread can start in their own executor. The last one keeps this pool.
             misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
@@ -356,8 +344,7 @@ class ExecutorPool:
             if not (movable and self._leave_shared_threads(misplaced)):
                 self.cannot_start(reasons)
             return
-        if reasons:
-            self._give_away(reasons)
+        self._give_away(reasons)
         self._serve_in(executor)
 
     def _leave_shared_threads(self, reasons: dict[str, str]) -> bool:

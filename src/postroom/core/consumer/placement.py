@@ -12,7 +12,7 @@ from postroom.errors import DeclarationError, PostroomError
 
 from .blocked_loop import BLOCKS_LOOP
 from .deliveries import Deliveries
-from .executor_pool import HELD_UP, ExecutorPool
+from .executor_pool import ExecutorPool
 from .executor_process import ExecutorProcess
 from .executors import Executors, Template, Updated
 from .pool_size import PoolSize, cores
@@ -75,10 +75,7 @@ class Placement:
 
         def split(unable: list[QueueDeclaration], reasons: dict[str, str]) -> None:
             """Moves queues whose workers cannot start to a separate pool, so that the others keep running. Each queue
-            whose worker needs the main thread, or may have blocked the event loop, gets its own pool. Queues that
-            another's slow start holds up stay together."""
-            if held_up := [queue for queue in unable if reasons[queue.name] == HELD_UP]:
-                add(held_up, PoolSize(1)).start()
+            whose worker needs the main thread, or may have blocked the event loop, gets its own pool."""
             blocking = [queue for queue in unable if reasons[queue.name] == BLOCKS_LOOP]
             for queue in blocking:
                 add([queue], PoolSize(1)).start()
@@ -87,7 +84,7 @@ class Placement:
                 log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
                 self._need_main_thread.add(queue.name)
                 add([queue], PoolSize(queue.processes or 1)).start()
-            if others := [queue for queue in unable if queue not in misplaced + blocking + held_up]:
+            if others := [queue for queue in unable if queue not in misplaced + blocking]:
                 apart = add(others, PoolSize(1) if self._size is None else self._size.fitted(others))
                 apart.cannot_start({queue.name: reasons[queue.name] for queue in others})
                 apart.start()

@@ -48,7 +48,7 @@ class QueueState:
         self.awaits_suspect = False  # a suspect is about to be added to ``alone``
         self.executors = 0  # 0 while none can start
         self.slots = 1  # how many of its events, or batches, can run at a time
-        self.former: ExecutorProcess | None = None  # the executor that it has left; its events there count
+        self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.feed: Callable[[], None] = lambda: None
         self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
         self.cannot_start = ""  # why no executor can start, as last logged

@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -37,7 +36,6 @@ from .own_thread import OwnThread
 from .protocol import (
     PROTOCOL,
     READ_AT_ONCE,
-    SLOW_START,
     SOFT_LIMIT,
     STACKS,
     Announce,
@@ -343,7 +341,6 @@ def _started(
     on their threads, or no workers if they cannot start or the executor is stopped first. Pushes their cleanup onto
     ``stops``. Meanwhile it answers requests to call hooks, so an executor for hooks stays here."""
     started: dict[str, Started] = {}
-    serving: ExitStack | None = None
 
     def give_up(reason: str) -> None:
         channel.send(StartFailed(reason))
@@ -361,50 +358,35 @@ def _started(
             continue
         assert isinstance(message, Serve)
         try:
-            serving = serving or stops.enter_context(around_serving(message.queues, message.index))
+            if not started:
+                stops.enter_context(around_serving(message.queues, message.index))
             _start_lifespans(lifespans)
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
             channel.send(StartFailed(exception_text.of_start(error)))
             break
-        for name in started.keys() - message.queues:
+        reasons, assignments = {}, registry.assignments()
+        for name in message.queues:
+            if name in started:
+                continue
+            log.starting = name
+            channel.send(Starting(name))
             try:
-                _stop(started, name)
-            except Exception:
-                logging.getLogger("postroom").exception("the worker of %s has failed to stop", name)
-        reasons = _start_workers(message, started, channel, log, stops)
-        if reasons is None:
+                its = _start(assignments[name], message.threads)
+                refuse_gevent()  # its start may have replaced Python's threads
+                started[name] = its
+                stops.callback(_stop, *its)
+            except PostroomError as error:
+                reasons[name] = str(error)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything
+                reasons[name] = exception_text.of_start(error)
+        log.starting = ""
+        channel.send(Starting(""))
+        if not reasons:
             return [started[name] for name in message.queues], message.threads
         channel.send(Unable(reasons))
-        if len(reasons) == len(message.queues):
+        if not started:
             break
     return [], None
-
-
-def _start_workers(
-    serve: Serve, started: dict[str, Started], channel: Channel, log: worker_log.WorkerLog, stops: ExitStack
-) -> dict[str, str] | None:
-    """Adds the missing workers to ``started``, and pauses after a slow one. Returns the reasons for ``Unable``, or
-    None if the executor is ready."""
-    reasons, assignments, was_slow = {}, registry.assignments(), False
-    for name in serve.queues:
-        if name in started:
-            continue
-        log.starting, began = name, time.monotonic()
-        channel.send(Starting(name))
-        try:
-            its = _start(assignments[name], serve.threads)
-            refuse_gevent()  # its start may have replaced Python's threads
-            started[name] = its
-            stops.callback(_stop, started, name)
-        except PostroomError as error:
-            reasons[name] = str(error)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything
-            reasons[name] = exception_text.of_start(error)
-        if was_slow := time.monotonic() - began >= SLOW_START:
-            break
-    log.starting = ""
-    channel.send(Starting(""))
-    return reasons if reasons or was_slow else None
 
 
 def _start_lifespans(lifespans: Lifespans) -> None:
@@ -443,11 +425,7 @@ def _start(assignment: Assignment, threads: int | None) -> Started:
     return thread.call(partial(QueueRunner, assignment)), thread
 
 
-def _stop(started: dict[str, Started], name: str) -> None:
-    """Stops the queue's worker and removes it from ``started``, unless that has been done."""
-    if name not in started:
-        return
-    runner, thread = started.pop(name)
+def _stop(runner: QueueRunner, thread: OwnThread | None) -> None:
     if thread is None:
         runner.stop()
     else:

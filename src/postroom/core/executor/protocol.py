@@ -39,8 +39,6 @@ STACKS = signal.SIGUSR1
 """The signal that makes an executor write all stacks to stderr, even from within C. It reads them without the GIL,
 which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
-SLOW_START = 10.0
-"""Seconds after which the consumer logs a worker that is still starting, and may move the executor's other queues."""
 
 PROTOCOL = 16
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
@@ -131,8 +129,7 @@ class Starting(Struct, tag=28, array_like=True):
 
 class Unable(Struct, tag=13, array_like=True):
     """Up, after Serve: the workers of these queues cannot start, and why. If the other queues' workers have started,
-    the executor waits for a Serve that names only those. It also sends this message and waits after a start that has
-    taken ``SLOW_START``, even without ``reasons``, because its other queues may have moved."""
+    the executor waits for a Serve that names only those."""
 
     reasons: dict[str, str]
 
