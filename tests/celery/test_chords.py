@@ -79,6 +79,27 @@ def test_a_chord_fails_if_a_task_of_its_header_is_revoked(site: Site) -> None:
     site.wait_until_empty()
 
 
+@pytest.mark.parametrize(
+    ("first", "values"), [("same.s(1)", "[1, 2]"), ("same.s(1) | group(same.s(), same.si(3))", "[[1, 3], 2]")]
+)
+def test_a_failed_chord_continues_after_its_results_have_expired(site: Site, first: str, values: str) -> None:
+    site.write("""
+        app.conf.result_expires = 0.001
+
+        @app.task
+        def fail_once():
+            if first_time("failed"):
+                raise KeyError("no such customer")
+            return 2
+    """)
+    site.consume()
+    site.client(f"chord([{first}, fail_once.s()], noted.s().on_error(noted.si('errback')))()")
+    eventually(site.notes)
+    site.wait_until_empty()
+    said = site.command("dead", "requeue", "celery.celery", "--all", "--yes")
+    eventually(lambda: site.notes() == ["errback", values], said)
+
+
 def test_nested_groups_and_added_tasks(site: Site) -> None:
     site.write("""
         @app.task(bind=True)

@@ -174,9 +174,18 @@ class Chord:
                 raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
         for _, _, shape in rows.select(_READ, *self._key, _SHAPE, 0):
             header = result_from_tuple(backend.decode(bytes(shape)), backend.app)
-            with allow_join_result():
-                return list(header.join_native(timeout=backend.app.conf.result_chord_join_timeout))
+            return list(self._value_of(header, {task_id: value for task_id, _, value in parts}))
         return [value for _, _, value in parts]
+
+    def _value_of(self, result: Any, values: dict[str, Any]) -> Any:
+        """Returns the value of a task, or the list of a group's values. It prefers ``values``, which come from the
+        parts, because the stored results may have expired. Celery's ``join_native`` would wait for those forever."""
+        if isinstance(result, GroupResult):
+            return [self._value_of(member, values) for member in result.results]
+        if result.id in values:
+            return values[result.id]
+        with allow_join_result():
+            return result.get(timeout=self._backend.app.conf.result_chord_join_timeout)
 
     def _update_own(self, statement: str, value: object) -> None:
         """Changes the chord's own row, which the first caller inserts, and postpones the chord's expiry."""
