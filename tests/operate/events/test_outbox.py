@@ -5,6 +5,7 @@ import re
 import socket
 import sqlite3
 import subprocess
+import sys
 import time
 from contextlib import closing
 from pathlib import Path
@@ -104,6 +105,16 @@ def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
     assert sees(shop, "--critical", "40").status == 2
     assert sees(shop, "--warning", "110").status == 0
     assert shop.command("check", "outbox", "--warning", "60", "--critical", "40").status == 3
+
+
+def test_the_problem_counts_the_events_so_that_alerts_notice_growth(shop: Shop) -> None:
+    shop.commit(shop.invites, [45, 44, 43])
+    program = (
+        "import shop; from postroom.operate.health.run_checks import check_outbox;"
+        "print([each.count for each in check_outbox([], (30, 120)).statuses])"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", program], cwd=shop.folder, env=shop.environment)
+    assert printed == b"[3]\n"
 
 
 def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:

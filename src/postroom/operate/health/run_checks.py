@@ -271,7 +271,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
         command = "postroom doctor"
         if outbox.relays == 0:
             what, command = f"{what}, and no relay runs", "postroom relay"
-        yield Problem(judged.level, judged.state, each.queue, what, command if judged.level else "")
+        yield Problem(judged.level, judged.state, each.queue, what, command if judged.level else "", count=each.depth)
     if not waiting:
         judged = checks.outbox(None, outbox.relays, late)
         if judged.level:

@@ -70,8 +70,9 @@ class ProblemFinder:
             found += self.of_queues(listed)
             for queue, count in self._without_queue.get(self._broker.without_queue).items():
                 if not any(each.queue == queue and each.state is CheckState.NO_QUEUE for each in found):
+                    what = describe_overdue(count)
                     found.append(
-                        Problem(Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY)
+                        Problem(Level.WARNING, CheckState.NO_QUEUE, queue, what, OVERDUE_REMEDY, count=count)
                     )
         except PostroomError as error:
             found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
