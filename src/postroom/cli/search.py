@@ -53,7 +53,10 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("--queue", metavar="Q", default="", help="only in this queue, and a flow's parallel steps")
     parser.add_argument("--state", choices=SEARCH_STATES, action="append", help="only in this state; can be repeated")
     parser.add_argument(
-        "--name", metavar="NAME", default="", help="only events with this name; * stands for any text"
+        "--name",
+        metavar="NAME",
+        default="",
+        help="only events with this name; * stands for any text. For a job that has its own queue, use --queue",
     )
     parser.add_argument(
         "--outcome", choices=ATTEMPT_OUTCOMES, help="only finished attempts with this outcome; failed includes buried"
