@@ -1,6 +1,5 @@
 """Identifies the application's users, so that tokens and revocations name them alike."""
 
-import hashlib
 import re
 from collections.abc import Mapping
 from typing import Final
@@ -44,4 +43,6 @@ def names_to_revoke(user: object) -> list[str]:
 
 def digest(name: str) -> str:
     """Returns the text by which a revocation refers to a name without revealing it."""
+    import hashlib  # Every executor imports this module, and few need OpenSSL.
+
     return DIGEST_PREFIX + hashlib.sha256(name.encode()).hexdigest()
