@@ -299,8 +299,8 @@ def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
 def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
     host: Host, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    async def subscribe_and_stall(connection: Connection, queue: str, prefetch: int) -> Browser:
-        browser = await subscribe(connection, queue, prefetch)
+    async def subscribe_and_stall(connection: Connection, queue: str, *options: object) -> Browser:
+        browser = await subscribe(connection, queue, *options)
         proxy.down.held = True
         threading.Timer(IDLE_TIMEOUT + 0.3, setattr, (proxy.down, "held", False)).start()
         return browser
