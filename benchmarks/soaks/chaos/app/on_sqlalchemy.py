@@ -48,7 +48,8 @@ def _engine(create: Any, driver: str) -> Any:
         _set_up_sqlite(getattr(its, "sync_engine", its))
         return its
     url = URL.create(driver, given["USER"], given.get("PASSWORD"), given["HOST"], int(given["PORT"]), given["NAME"])
-    return create(url, pool_pre_ping=True, connect_args={"prepare_threshold": None} if node() in PLAN.pooled else {})
+    is_pooled = PLAN.database == "postgres" and node() in PLAN.pooled
+    return create(url, pool_pre_ping=True, connect_args={"prepare_threshold": None} if is_pooled else {})
 
 
 def _set_up_sqlite(engine: Engine) -> None:
