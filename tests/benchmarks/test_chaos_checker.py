@@ -438,6 +438,19 @@ class TestCeleryTasks:
         story = self.story(**LATE).publish("a", queue=TASKS).fault(harm, 1, nodes=[ONE])
         assert story.run("a", at).broken() == broken
 
+    @pytest.mark.parametrize(
+        ("broker", "at", "excused"), [("postgresql", 1.2, True), ("postgresql", 30, False), ("rabbitmq", 1.2, False)]
+    )
+    def test_a_crash_of_postgresql_voids_the_outcomes_of_running_tasks(self, broker, at, excused):
+        def crashed(**options):
+            story = self.story(broker, **options).publish("a", queue=TASKS).run("a", 1)
+            story.records.append(Fault(at, at + 1, "crash_broker", Harm.DISCONNECT, story.plan.nodes))
+            return story
+
+        assert crashed().dead("a", crashes=1).broken() == ([] if excused else ["buried"])
+        assert crashed(**LATE).run("a", 40).broken() == ([] if excused else ["duplicate"])
+        assert crashed().run("a", 40).broken() == ["duplicate"]
+
     def test_a_failover_or_a_relay_may_repeat_any_task(self):
         assert self.interrupted(Harm.REWIND, {}).run("a", 10).broken() == []
         story = self.story("sqlite").publish("a", queue=TASKS, transaction=True).run("a", 1).run("a", 10)

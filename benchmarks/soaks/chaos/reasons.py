@@ -415,6 +415,8 @@ def _is_reported(round: Round, fault: Fault, event: Event) -> bool:
     for node in set(fault.nodes).intersection(round.plan.consumers):
         back = _settled(round, node, fault.until + REPORT_DELAY, (Harm.STALL, *LOSES_CLAIMS))
         its = [run for run in runs if run.node == node and run.at < back]
+        if its and fault.name == "crash_broker" and round.plan.broker == "postgresql":
+            return False  # The consumer cannot tell a crash from a failover, so it discards the outcomes of its runs.
         if back - fault.at >= LOST_AFTER - HEARTBEAT_INTERVAL or any(run.outcome == "killed" for run in its):
             return False
         reported = max([back, *(_outcome_stored(round, node, run) + REPORT_DELAY for run in its)])
