@@ -36,7 +36,7 @@ from .history import (
 )
 from .plan import Plan, Step
 from .programs import FLOW_QUEUES
-from .reasons import LOSES_CLAIMS
+from .reasons import LOSES_CLAIMS, LOST_AFTER
 from .stage import Stage, causing
 
 STUCK = 90.0
@@ -176,6 +176,10 @@ def _drain(stage: Stage) -> State:
             break
         for node in nodes:
             stage.start(node)
+        if any(each.is_task and f"ready in {each.queue}" in state.left for each in stage.plan.workloads):
+            # It may be an orphan, which a consumer holds unseen until it counts as lost. A stop restarts that wait.
+            _wait_for_consumers(stage)
+            time.sleep(LOST_AFTER + stage.plan.margin)
     return state
 
 
