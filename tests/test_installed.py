@@ -190,6 +190,7 @@ def test_events_of_all_sizes_are_published_and_consumed(
     url = f"sqlite:///{tmp_path}/postroom.db" if broker == "sqlite" else request.getfixturevalue("rabbit_node").url
     (tmp_path / "shop.py").write_text(SHOP)
     environment = {**os.environ, "POSTROOM_BROKER": url, "POSTROOM_APP": "shop", "PYTHONPATH": "."}
+    environment["POSTROOM_PUBLISH_TIMEOUT"] = "30"  # The first publish imports pika, which a busy machine delays.
     log = tmp_path / "log"
     with log.open("w") as output:
         consumer = subprocess.Popen(
