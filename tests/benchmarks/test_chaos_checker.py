@@ -1234,6 +1234,11 @@ class TestCancelledFlows:
         story.plan.broker = "rabbitmq"
         assert ("step_order" in story.broken()) == broken
 
+    @pytest.mark.parametrize(("cancelled", "broken"), [(2.1, []), (0.5, ["flow_cancel"]), (9, ["flow_cancel"])])
+    def test_a_consumer_that_was_cut_off_may_begin_a_flow_that_then_ends(self, cancelled, broken):
+        story = FlowStory(Operation("child", operations=[STEP])).fault(Harm.DISCONNECT, 1, 2)
+        assert story.cancel("f", cancelled, True).step((0, 0), 10).returns("f:0.0").broken() == broken
+
     def test_a_refused_cancellation_changes_nothing(self):
         assert self.begun(False).step(COMPENSATION, 4, effect=True).broken() == ["flow_cancel", "flow_lost"]
 

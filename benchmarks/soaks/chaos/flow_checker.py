@@ -169,6 +169,8 @@ def flow_cancel(round: Round) -> Findings:
             continue  # it had no step left
         if flow.status == "done" and last and reasons.for_an_unnoticed_cancellation(round, flow, last[-1]):
             continue
+        if flow.status == "done" and reasons.for_an_orphaned_flow(round, flow):
+            continue  # It was suspended, and so got a new event.
         if flow.status != "unknown":
             yield f"it was cancelled, but its status is {flow.status!r}", [flow]
         is_buried_child = any(letter.crashes for letter in round.strays)
