@@ -1192,6 +1192,11 @@ class TestWaits:
     def test_a_sleep_or_a_timeout_does_not_end_early(self, operation, result, at, broken):
         assert FlowStory(operation, STEP).reach(0, 1).step(1, at).returns(*result, "f:1").broken() == broken
 
+    @pytest.mark.parametrize(("at", "broken"), [(12, False), (8, True)])
+    def test_a_wait_times_out_when_it_is_due_after_a_restore_has_lost_its_notification(self, at, broken):
+        story = FlowStory(WAIT, STEP).reach(0, 1).fault(Harm.REWIND, 2, 6).notify("yes", 3).step(1, 4)
+        assert ("flow_early" in story.step(1, at).returns(TIMED_OUT, "f:1").broken()) == broken
+
 
 class TestCancelledFlows:
     def begun(self, answer):

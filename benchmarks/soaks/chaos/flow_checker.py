@@ -147,7 +147,10 @@ def flow_early(round: Round) -> Findings:
             if place not in flow.reached or not (operation.kind == "sleep" or place in timed_out):
                 continue
             due = flow.reached[place][0] + operation.seconds
-            later = [runs[0].at for step, runs in flow.steps.items() if step.place > place and not _compensates(step)]
+            steps = [runs for step, runs in flow.steps.items() if step.place > place and not _compensates(step)]
+            later = [run.at for runs in steps for run in runs]
+            if operation.kind == "wait":  # A notification may have ended it, before a restore undid that.
+                later = [at for at in later if not reasons.is_rewound(round, at, at)]
             if later and (ahead := due - min(later)) > PRECISION:
                 yield f"{operation.kind} {place} ended {ahead:.2f} s early", [flow]
 
