@@ -114,9 +114,7 @@ def of_queues(what: str, broker: Broker, queues: list[str], listed: QueueListing
     missing = {state.queue for state in listed.queues if state.figures is None}
     for queue, count in broker.without_queue().items():
         if queue not in missing and (not queues or queue in queues):
-            outcome.statuses.append(
-                Problem(Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY)
-            )
+            outcome.statuses.append(overdue_problem(queue, count))
     if not outcome.statuses:
         nothing = "none is declared and the broker has none"
         outcome.statuses.append(
@@ -132,6 +130,11 @@ JUDGES: Final[dict[str, Sequence[Judge]]] = {
     "queues": (checks.waiting, checks.letters),
     "worker": (checks.working,),
 }
+
+
+def overdue_problem(queue: str, count: int) -> Problem:
+    """Returns the warning that ``count`` delayed events came due while their queue did not exist."""
+    return Problem(Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY, count=count)
 
 
 def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Problem]:

@@ -19,7 +19,6 @@ from postroom.errors import PostroomError
 from postroom.operate.events import AuditEntry, latest_pauses
 from postroom.operate.health import run_checks
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
-from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue
 
 from . import failures, flows, queues, schedules
 from .alerts import undelivered_alerts
@@ -70,10 +69,7 @@ class ProblemFinder:
             found += self.of_queues(listed)
             for queue, count in self._without_queue.get(self._broker.without_queue).items():
                 if not any(each.queue == queue and each.state is CheckState.NO_QUEUE for each in found):
-                    what = describe_overdue(count)
-                    found.append(
-                        Problem(Level.WARNING, CheckState.NO_QUEUE, queue, what, OVERDUE_REMEDY, count=count)
-                    )
+                    found.append(run_checks.overdue_problem(queue, count))
         except PostroomError as error:
             found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
         with _reading("outbox", found):
