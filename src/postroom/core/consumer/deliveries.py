@@ -164,7 +164,7 @@ class Deliveries:
             elif delivery.returns or delivery.message.headers or event.state is not InFlightState.WAITING:
                 self._turn(event)
             else:
-                self._new(event, queue)
+                self._admit(event, queue)
         for name, events in doubtful.items():
             self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
 
@@ -191,7 +191,7 @@ class Deliveries:
 
     def _turn(self, event: InFlightEvent) -> None:
         """Routes an event that no longer waits behind an earlier one of its key: resumes its stored verdict or its
-        postponed burial, diverts it as a suspect, or else treats it as new. Ignores an event that is running."""
+        postponed burial, or else admits it. Ignores an event that is running."""
         self.turns += 1
         delivery = event.delivery
         queue = self.queues[delivery.queue]
@@ -200,15 +200,11 @@ class Deliveries:
         elif event.state is InFlightState.WAITING and h.BURYING in delivery.message.headers:
             self.settlement.resume_burial(event)
         elif event.state is InFlightState.WAITING:
-            returned = (delivery.returns or delivery.message.headers) and not queue.declaration.policy.records_starts
-            if not (returned and self._divert_suspect(event, queue)):
-                self._new(event, queue)
+            self._admit(event, queue)
 
     def _divert_suspect(self, event: InFlightEvent, queue: QueueState) -> bool:
         """Counts a crash for the event, quarantines it or marks it as a suspect, if it may have caused a crash.
         Returns whether it did; otherwise the event is treated as new."""
-        if len(event.delivery.message.body) > queue.declaration.max_bytes:
-            return False  # It is buried without a run.
         headers = event.delivery.message.headers
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
         blameless = queue.after_outage or queue.outlasts
@@ -226,13 +222,17 @@ class Deliveries:
             return False
         return True
 
-    def _new(self, event: InFlightEvent, queue: QueueState) -> None:
-        if queue.after_outage and event.delivery.returns == 0:
-            queue.after_outage = False
-        most = queue.declaration.max_bytes
-        if len(event.delivery.message.body) > most:
+    def _admit(self, event: InFlightEvent, queue: QueueState) -> None:
+        """Adds the event to those that wait for an executor, unless it is a suspect or is settled without a run."""
+        delivery, most = event.delivery, queue.declaration.max_bytes
+        if len(delivery.message.body) > most:
             self.settlement.too_large(event, most)
             return
+        returned = (delivery.returns or delivery.message.headers) and not queue.declaration.policy.records_starts
+        if returned and self._divert_suspect(event, queue):
+            return
+        if queue.after_outage and delivery.returns == 0:
+            queue.after_outage = False
         if queue.declaration.schedule is not None and self.missed_ticks.drop_if_replaced(event, queue):
             return
         jobs, throttle = queue.declaration.jobs, queue.declaration.throttle
