@@ -46,7 +46,7 @@ def run(args: Any) -> int:
             return 1
     report = erase_value(broker, value, delete=True)
     args.reason = value.removed_from(args.reason)
-    places = ", ".join(f"{count(number)} {place}" for place, number in report.counts.items())
+    places = ", ".join(f"{place} ({count(number)})" for place, number in report.counts.items())
     rest = ", but not everywhere" if report.left else ""
     record(broker, args, "erase", "", value.removed_from(f"erased a value{rest}: {places or 'nothing had it'}"))
     return _show(report, args, "ERASED")
