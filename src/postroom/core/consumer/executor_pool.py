@@ -1,6 +1,5 @@
 """Starts the executors for a group of queues, sends them events, recycles them, and replaces those that die."""
 
-import asyncio
 import logging
 import random
 import time
@@ -46,19 +45,19 @@ from .quarantine import Quarantine
 from .queue_state import QueueState
 from .time_limits import TimeLimits
 from .timers import Timers
+from .worker_starts import WorkerStarts
 
 log = logging.getLogger("postroom")
 
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
-SLOW_START: Final = 10.0  # seconds after which a worker that is still starting is logged
 
 
 class ExecutorPool:
     """The executors for a group of queues, plus a quarantine executor while there are suspects.
 
-    ``start`` starts the executors, and ``serve`` begins to take events. The future ``first_start`` resolves when the
-    first start has succeeded or failed, with the error of each queue that failed. If only some workers cannot start,
-    the pool passes their queues and errors to ``split``, and continues with the rest.
+    ``start`` starts the executors, and ``serve`` begins to take events. ``starts`` follows the starts of their
+    workers. If only some workers cannot start, the pool passes their queues and errors to ``split``, and continues
+    with the rest.
     """
 
     def __init__(
@@ -71,7 +70,8 @@ class ExecutorPool:
         deliveries: Deliveries,
     ) -> None:
         self.declarations = declarations
-        self.first_start: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
+        self.starts = WorkerStarts(self, deliveries.queues)
+        self.serving = False
         self.stopping = False
         self._size = size
         self._split = split
@@ -89,7 +89,6 @@ class ExecutorPool:
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
-        self._serving = False
         self._timers = Timers()
 
     @property
@@ -99,7 +98,7 @@ class ExecutorPool:
     @property
     def served(self) -> list[QueueState]:
         """The pool's queues, or an empty list while it is not serving."""
-        return self._dispatcher.queues if self._serving else []
+        return self._dispatcher.queues if self.serving else []
 
     @property
     def _able(self) -> bool:
@@ -113,7 +112,7 @@ class ExecutorPool:
     def _is_process_pool(self) -> bool:
         return any(queue.policy.process_pool for queue in self.declarations)
 
-    def _has_chosen_pool(self, name: str) -> bool:
+    def has_chosen_pool(self, name: str) -> bool:
         """Returns whether the application chooses the kind of pool for this queue, so it is never moved."""
         return any(queue.name == name and queue.policy.process_pool for queue in self.declarations)
 
@@ -132,7 +131,7 @@ class ExecutorPool:
         if first is not None and first.status is None:
             first.listen(self._received, self._died, self.feed)
             self._members.append(first)
-            self._serve_in(first)
+            self.serve_in(first)
         while self._missing:
             self._members.append(self.start_one())
 
@@ -161,7 +160,7 @@ class ExecutorPool:
             if not self._start_failed and (declared.startup.main_process or not self._template.has_main):
                 self._executors.make_template(executor, declared, self._template)
         if (predecessor := self._predecessor(executor)) is None:
-            self._serve_in(executor)
+            self.serve_in(executor)
         else:
             self._successors[predecessor] = executor
             self._retiring[predecessor] = True
@@ -175,7 +174,7 @@ class ExecutorPool:
             return None
         return next((each for each in self._retiring if each.index == executor.index), None)
 
-    def _serve_in(self, executor: ExecutorProcess) -> None:
+    def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
         single = len(self.declarations) == 1 and self._size.bounds(self.declarations[0]).each == 1
         executor.serve(
@@ -194,7 +193,7 @@ class ExecutorPool:
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
         unsubscribes until one is."""
-        self._serving = True
+        self.serving = True
         self._dispatcher = self._dispatcher_for(self.declarations)
         for queue in self.served:
             queue.attach(self.feed, self._quarantine.arrived)
@@ -215,7 +214,7 @@ class ExecutorPool:
 
     def stop(self) -> list[ExecutorProcess]:
         """Stops taking events and starting executors. Returns the remaining executors."""
-        self._serving, self.stopping = False, True
+        self.serving, self.stopping = False, True
         return self._all_executors()
 
     def _all_executors(self) -> list[ExecutorProcess]:
@@ -226,7 +225,7 @@ class ExecutorPool:
 
     def _received(self, executor: ExecutorProcess, message: Any) -> None:
         match message:
-            case Failed() if _misplaced(executor, message) and not self._has_chosen_pool(message.queue):
+            case Failed() if _misplaced(executor, message) and not self.has_chosen_pool(message.queue):
                 self._move_to_main_thread(executor, message)
             case Failed(kind=FailureKind.FAILED) if executor.events[message.places[0]] in executor.excused:
                 self._run_again(executor, message, "another queue may have blocked its event loop")
@@ -247,19 +246,19 @@ class ExecutorPool:
             case Declared():
                 self._declared(executor, message)
             case Starting(name):
-                self._starting(executor, name)
+                self.starts.starting(executor, name)
             case Ready(pools):
-                if not self.first_start.done():
+                if not self.starts.first.done():
                     self._compare_with(pools)
                 self._became_ready(executor)
             case Unable(reasons) if not self.stopping:
-                self._unable(executor, reasons)
+                self.starts.unable(executor, reasons)
             case StartFailed(outdated=True):
                 executor.end()
                 self._executors.on_update()
             case StartFailed(reason):
                 executor.end()
-                self.cannot_start(dict.fromkeys(self.names, reason))
+                self.starts.failed(dict.fromkeys(self.names, reason))
 
     def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
         number = len(outcome.places)
@@ -300,73 +299,30 @@ class ExecutorPool:
             return
         self._retiring = dict.fromkeys(self._retiring, True)
         self._end_replaced()
-        if not self.first_start.done():
-            self.first_start.set_result({})
-        if self._serving and not (was_able and all(queue.executors for queue in self.served)):
+        self.starts.succeeded()
+        if self.serving and not (was_able and all(queue.executors for queue in self.served)):
             self._subscribe()
 
-    def _starting(self, executor: ExecutorProcess, name: str) -> None:
-        executor.starting, timer = name, f"slow start {executor.pid}"
-        self._timers.cancel(timer)
-        if name:
-            self._timers.at(timer, SLOW_START, partial(self._starts_slowly, executor))
-
-    def _starts_slowly(self, executor: ExecutorProcess) -> None:
-        """Logs the worker that is still starting. The other queues are not moved, because those of their workers
-        that have started may hold a port or a lock."""
-        if self.stopping or executor.stopping or executor.status is not None:
-            return
-        text = f"the worker of {executor.starting} is still starting after {SLOW_START:g} s"
-        others = [name for name in self.names if name != executor.starting]
-        if not others or executor.alone or executor.starting not in self.names:
-            log.warning("%s", text)
-        else:
-            log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
-
-    def _died_starting(self, executor: ExecutorProcess, reason: str) -> None:
-        """Treats the death as an error of the worker that was starting, or of all workers if none was."""
-        name = executor.starting
-        if not name or self._has_chosen_pool(name):
-            self.cannot_start(dict.fromkeys(self.names, reason))
-        elif name in self.names:  # otherwise it has already moved
-            if executor.alone or len(self.declarations) == 1:
-                self.cannot_start({name: reason})
-            else:
-                self._give_away({name: reason})
-
-    def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
-        reasons = {name: reason for name, reason in reasons.items() if name in self.names}
-        if executor.alone or len(reasons) == len(self.declarations):
-            executor.end()
-            # Workers that need the main thread can start in their own executor. The last one keeps this pool.
-            misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
-            movable = misplaced and executor.shared and not executor.alone
-            if not (movable and self._leave_shared_threads(misplaced)):
-                self.cannot_start(reasons)
-            return
-        self._give_away(reasons)
-        self._serve_in(executor)
-
-    def _leave_shared_threads(self, reasons: dict[str, str]) -> bool:
+    def leave_shared_threads(self, reasons: dict[str, str]) -> bool:
         """Gives each queue in ``reasons`` its own executors. If no other queue remains, the last one keeps this pool,
         with the size that it has declared. Returns False if there is nothing to change."""
         if len(self.declarations) == 1 and self._size.threads is None:
             return False
         if leaving := dict(list(reasons.items())[: len(self.declarations) - 1]):
-            self._give_away(leaving)
+            self.give_away(leaving)
         if len(leaving) < len(reasons):
             self._size = PoolSize(self.declarations[0].processes or 1)
             for executor in self._members:
                 executor.end()
-            if self._serving:
+            if self.serving:
                 self.serve()
         return True
 
-    def _give_away(self, reasons: dict[str, str]) -> None:
+    def give_away(self, reasons: dict[str, str]) -> None:
         """Moves the queues named in ``reasons`` to other pools, and recalls their unstarted events."""
         given = [declaration for declaration in self.declarations if declaration.name in reasons]
         self.declarations = [declaration for declaration in self.declarations if declaration.name not in reasons]
-        if self._serving:
+        if self.serving:
             self._dispatcher = self._dispatcher_for(self.declarations)
         self._split(given, reasons)
         for executor in self._all_executors():
@@ -378,7 +334,7 @@ class ExecutorPool:
         """Gives the failed event's queue its own executor, because its worker seems to need the main thread. If that
         need is certain, the event runs again there and no attempt is counted. Otherwise it fails like any other."""
         is_ours = failed.queue in self.names and not self.stopping
-        if is_ours and not self._leave_shared_threads({failed.queue: "its worker needs the main thread"}):
+        if is_ours and not self.leave_shared_threads({failed.queue: "its worker needs the main thread"}):
             executor.end()  # it is the pool's only queue, so it will have the next executor to itself
         if not failed.needs_main_thread:
             self._finished(executor, failed)
@@ -400,7 +356,7 @@ class ExecutorPool:
         names = sorted({busy.queue.name for busy in running})
         if len(names) > 1:
             executor.excused.update(event for slot in executor.running() for event in slot)
-        if not executor.able or not self._serving or len(self.declarations) == 1:
+        if not executor.able or not self.serving or len(self.declarations) == 1:
             return
         log.warning(
             "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
@@ -410,33 +366,17 @@ class ExecutorPool:
         leaving = [name for name in names if name in self.names][: len(self.declarations) - 1]
         for name in leaving:
             self._deliveries.queues[name].former = executor
-        self._give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
+        self.give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
         executor.end()
         if executor not in self._retiring:
             self._retire(executor)
-
-    def cannot_start(self, reasons: dict[str, str]) -> None:
-        """Records why the workers of these queues cannot start, and logs each new reason. Resolves ``first_start``
-        with the reasons if it is pending."""
-        if not self.first_start.done():
-            self.first_start.set_result(reasons)
-        if self._serving:
-            news: dict[str, list[str]] = {}
-            for name, reason in reasons.items():
-                queue = self._deliveries.queues[name]
-                if reason != queue.cannot_start:
-                    queue.cannot_start = reason
-                    news.setdefault(reason, []).append(name)
-            for reason, names in news.items():
-                text = "%s cannot start; Postroom keeps trying. The reason:\n%s"
-                log.error(text, ", ".join(names), reason.strip())
 
     # Events for its executors
 
     def feed(self) -> None:
         """Sends waiting events to the executors that have room, and suspects to the quarantine, if the pool is
         serving."""
-        if not self._serving:
+        if not self.serving:
             return
         self._dispatcher.feed()
         if self._quarantine.executor is not None or [queue for queue in self._dispatcher.queues if queue.alone]:
@@ -479,7 +419,7 @@ class ExecutorPool:
             self.feed()
 
     def _check_executors(self) -> None:
-        if self._serving:
+        if self.serving:
             self._rebalance()
         self._end_replaced()
         for executor in self._all_executors():
@@ -579,7 +519,7 @@ class ExecutorPool:
             self._loops.pop(executor, None)
             self._retiring.pop(executor, None)
             if (successor := self._successors.pop(executor, None)) is not None and not successor.stopping:
-                self._serve_in(successor)
+                self.serve_in(successor)
         for queue in self._deliveries.queues.values():
             if queue.former is executor:
                 queue.former = None
@@ -593,7 +533,7 @@ class ExecutorPool:
     def _replace(self, executor: ExecutorProcess, how: str, idle: bool) -> None:
         if not executor.ready:
             if not executor.stopping and executor.pid:  # if only the fork has failed, an import may succeed
-                self._died_starting(executor, f"its executor {how} while it started")
+                self.starts.died(executor, f"its executor {how} while it started")
             self._failures += 1
             self._start_failed = True
             if not executor.alone:  # an ordinary executor may still be starting

@@ -86,7 +86,7 @@ class Placement:
                 add([queue], PoolSize(queue.processes or 1)).start()
             if others := [queue for queue in unable if queue not in misplaced + blocking]:
                 apart = add(others, PoolSize(1) if self._size is None else self._size.fitted(others))
-                apart.cannot_start({queue.name: reasons[queue.name] for queue in others})
+                apart.starts.failed({queue.name: reasons[queue.name] for queue in others})
                 apart.start()
 
         groups = self._groups(queues)
@@ -184,7 +184,7 @@ class Placement:
         if len(could_not) == len(queues):
             could_not = set()
         for pool in fresh:  # grows when a queue gets a pool of its own
-            reasons = await pool.first_start
+            reasons = await pool.starts.first
             if reasons.keys() - could_not:
                 raise DeclarationError("\n".join(f"{name}: {reason}" for name, reason in reasons.items()))
 
