@@ -5,7 +5,8 @@ from django.dispatch import Signal
 
 mail_sent = Signal()
 """Sent for each recipient that the mail server has accepted, with ``recipient`` (the address) and ``message_id``. It
-can be sent twice if a process is killed."""
+can be sent twice if a process is killed. If the backend has its own ``send_messages`` or ``_send``, all recipients
+count as accepted unless it raises."""
 
 mail_refused = Signal()
 """Sent for each recipient when the mail becomes a dead letter, with ``recipient``, ``message_id`` and ``reason`` (the

@@ -383,6 +383,31 @@ class OwnBackend(SMTPBackend):
         return len(messages)
 
 
+class InheritingBackend(SMTPBackend):
+    pass
+
+
+class OverridingBackend(SMTPBackend):
+    def send_messages(self, messages: Any) -> int:
+        return super().send_messages(messages)
+
+
+@pytest.mark.parametrize(
+    ("backend", "outcome"),
+    [("InheritingBackend", "the mail server refused it: 550 unknown"), ("OverridingBackend", "sent")],
+)
+def test_a_subclass_hides_a_refused_recipient_only_if_it_does_the_sending(
+    server: MailServer, postroom: Any, settings: Any, told: list[tuple[str, str]], backend: str, outcome: str
+) -> None:
+    """Django's ``send_messages`` does not say which recipients were refused."""
+    settings.EMAIL_QUEUE_BACKEND = f"{__name__}.{backend}"
+    server.fault = lambda stage, envelope: "550 unknown" if "gone@example.com" in envelope.rcpt_tos else ""
+    mail.send_mail("Hi", "", None, ["ada@example.com", "gone@example.com"])
+    postroom.drain(raises=False)
+    assert [received.recipients for received in server.received] == [["ada@example.com"]]
+    assert told == [("ada@example.com", "sent"), ("gone@example.com", outcome)]
+
+
 def test_a_message_that_writes_itself(postroom: Any, settings: Any) -> None:
     settings.EMAIL_QUEUE_BACKEND = f"{__name__}.OwnBackend"
     SignedMessage("Hi", to=["ada@example.com"]).send()
