@@ -7,7 +7,6 @@ import asyncio
 import logging
 import math
 import random
-import re
 import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -220,7 +219,7 @@ class Settlement:
         else:
             its_own = failed.kind is FailureKind.BURY  # a deliberate burial does not count as a failure
             traceback = "" if its_own else failed.traceback
-            self._log.verdict(delivery, verdict, failed.seconds, traceback, failed.error, _is_free_text(failed))
+            self._log.verdict(delivery, verdict, failed.seconds, traceback, failed.error, failed.is_free_text)
             if isinstance(verdict, Ack):
                 self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
             if not its_own:
@@ -550,15 +549,6 @@ class Settlement:
         """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""
         failures = self._log.metrics.failures[delivery.queue] = self._queues[delivery.queue].failures
         return failures
-
-
-def _is_free_text(failed: Failed) -> bool:
-    """Returns whether the error is a reason that the worker gave, and does not begin with the type of an exception in
-    its traceback, as that of a Celery task does."""
-    if failed.kind not in (FailureKind.BURY, FailureKind.RETRY):
-        return False
-    types = re.findall(r"(?m)(?:\A|^  .*\n)([\w.]+)(?::|$)", failed.traceback)
-    return not any(f".{each}".endswith(f".{failed.error.partition(':')[0]}") for each in types)
 
 
 def _fate(verdict: Verdict) -> Fate:

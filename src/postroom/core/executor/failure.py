@@ -70,7 +70,15 @@ def failure(
         overrides = rule.max_attempts, rule.backoff
         failed = Failed(kind, text, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
         failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
+        failed.is_free_text = kind in (FailureKind.BURY, FailureKind.RETRY) and not _names_its_cause(error, text)
         return failed
     except BaseException as broken:  # noqa: BLE001 - see above
         text = f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})"
         return Failed(FailureKind.FAILED, text, "", 0.0, seconds, queue=queue, places=[place])
+
+
+def _names_its_cause(signal: BaseException, reason: str) -> bool:
+    """Returns whether the reason begins with the type of the exception that led to the signal, as that of a failed
+    Celery task does."""
+    cause = signal.__context__ if signal.__cause__ is None else signal.__cause__
+    return cause is not None and reason.partition(":")[0] in (exception_text.name_of(cause), type(cause).__name__)

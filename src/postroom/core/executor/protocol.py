@@ -40,7 +40,7 @@ STACKS = signal.SIGUSR1
 which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
 
-PROTOCOL = 16
+PROTOCOL = 17
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -221,12 +221,14 @@ class Done(Struct, tag=7, array_like=True):
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
-    the error because the worker was not on the main thread. ``memory`` is as in ``Done``."""
+    the error because the worker was not on the main thread. ``memory`` is as in ``Done``. ``is_free_text`` means
+    that ``error`` is the worker's reason for a ``Bury`` or ``Retry``, and does not begin with an exception's type."""
 
     queue: str
     places: list[int]
     needs_main_thread: bool = False
     memory: int = 0
+    is_free_text: bool = False
 
 
 class Stop(Struct, tag=9, array_like=True):
