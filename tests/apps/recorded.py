@@ -47,7 +47,7 @@ def order(payload):
         case "bury":
             raise Bury("McDonald: no card\nMcDonald: no address") from KeyError("McDonald")
         case "retry":
-            raise Retry("McDonald: no card", after=0, max_attempts=1)
+            raise Retry("McDonald: no card", after=0, max_attempts=2)
         case "bury with a type":  # as a Celery task does
             try:
                 raise KeyError("McDonald")

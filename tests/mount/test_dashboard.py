@@ -39,6 +39,17 @@ def test_the_login_and_the_three_permissions_decide(site: Site) -> None:
     assert not site.stage.empty("plain")
 
 
+def test_a_reason_for_a_burial_needs_the_payload_permission(site: Site) -> None:
+    (event,) = site.stage.publish("orders", {"do": "bury"})
+    consumer = site.stage.consumer("--queue", "orders", app="tests.apps.recorded")
+    site.stage.until(lambda: event in site.stage.reasons("orders"))
+    assert site.stage.stop(consumer) == 0
+    address = f"/queues/event/orders/?id={event}"
+    with site.client("staff") as staff, site.client("root") as root:
+        site.stage.until(lambda: "McDonald: no card" in root.get(address).text)
+        assert "McDonald" not in staff.get(address).raise_for_status().text
+
+
 def test_a_forged_form_changes_nothing(site: Site) -> None:
     address = "/queues/queue/forged/"
     with site.client("root") as root, site.client("root") as other:

@@ -70,8 +70,12 @@ def test_a_stream_gets_no_reason_that_only_looks_like_a_type(anywhere):  # noqa:
     consumer = anywhere.consumer("--queue", "orders", app=APP)
     anywhere.until(lambda: all(store.find(id=id, outcome="buried") for id in ids))
     assert anywhere.stop(consumer) == 0
-    name = "" if anywhere.url.startswith("amqp") else "McDonald"
-    assert [store.find(id=id)[0].error.partition(":")[0] for id in ids] == [name, name, "KeyError", "ValueError"]
+    kinds = [[each.error.partition(":")[0] for each in store.find(id=id)] for id in ids]
+    assert kinds[2:] == [["KeyError"], ["ValueError", "ValueError"]]
+    if anywhere.url.startswith("amqp"):
+        assert kinds[:2] == [[""], ["", ""]]
+    else:
+        assert kinds[:2] == [["the worker buried it"], ["all 2 attempts failed, the last with McDonald", "McDonald"]]
 
 
 def test_log_lines_are_kept_as_filters_have_left_them(stage):  # noqa: F811

@@ -106,18 +106,15 @@ class Log:
         seconds: float | None = None,
         traceback: str = "",
         error: str = "",
-        is_free_text: bool = False,
     ) -> None:
         """Logs, counts and records that a failed or crashed event was buried or will be retried. Ignores an ``Ack``.
-        ``error`` replaces the reason for a burial in the history. If it ``is_free_text``, a history without details
-        does not get it, because its first word could be mistaken for the type of an exception."""
+        ``error`` replaces the reason for a burial in the history."""
         if isinstance(verdict, Ack):
             return
         headers, new = verdict.headers, self._new(event, traceback)
         if isinstance(verdict, Bury):
             reason = h.text(headers, h.REASON).rstrip(".")
-            is_withheld = is_free_text and self._history is not None and not self._history.keeps_details
-            self._not_consumed(event, seconds, "buried", "" if is_withheld else error or reason, traceback)
+            self._not_consumed(event, seconds, "buried", error or reason, traceback)
             text = "is a dead letter: %s; see: postroom dead show %s"
             self._write(logging.ERROR, event, text, reason, f"{event.queue} {event.message.id}", traceback=new)
             return

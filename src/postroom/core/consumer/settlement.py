@@ -219,7 +219,10 @@ class Settlement:
         else:
             its_own = failed.kind is FailureKind.BURY  # a deliberate burial does not count as a failure
             traceback = "" if its_own else failed.traceback
-            self._log.verdict(delivery, verdict, failed.seconds, traceback, failed.error, failed.is_free_text)
+            # The first word of free text could pass for an exception's type, so the history gets the whole reason.
+            self._log.verdict(
+                delivery, verdict, failed.seconds, traceback, "" if failed.is_free_text else failed.error
+            )
             if isinstance(verdict, Ack):
                 self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
             if not its_own:

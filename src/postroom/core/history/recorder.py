@@ -61,7 +61,6 @@ class Recorder:
     def __init__(self, store: HistoryStore, queues: Mapping[str, Kept], release: str) -> None:
         self.queues = queues
         self.release = release
-        self.keeps_details = store.keeps_details
         self._store = store
         self._id = new_id()
         self._host, self._pid = storable(socket.gethostname()), os.getpid()
