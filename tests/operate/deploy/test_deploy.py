@@ -311,9 +311,9 @@ def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Pat
             while b"STOPPING=1" not in heard:
                 heard.append(systemd.recv(100))
 
+        process = local.start("process_queue", "--queue", local.invites)
         hearing = threading.Thread(target=hear)
         hearing.start()
-        process = local.start("process_queue", "--queue", local.invites)
         try:
             eventually(lambda: len(heard) >= 4)
             assert local.figures(local.invites)["consumers"] == 1
