@@ -30,11 +30,11 @@ def token(user: object = 7, *audiences: str, lifetime: float = 600, publish: Ite
 class Server:
     """A running live server. ``port`` is its own. Without ``wait`` it may not serve yet: ``ready`` says whether."""
 
-    def __init__(self, url: str, port: int = 0, wait: bool = True) -> None:
+    def __init__(self, url: str, port: int = 0, wait: bool = True, new_loop=asyncio.new_event_loop) -> None:
         self.port = port or free_ports(1)[0]
         self.url = f"http://127.0.0.1:{self.port}/live/"
         self.broker: Broker = connect(url)
-        self._loop = asyncio.new_event_loop()
+        self._loop = new_loop()
         self._ready = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()

@@ -40,6 +40,12 @@ class Client:
         self.listens = False
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
+    def write(self, data: bytes) -> None:
+        """Sends ``data``, unless the connection is closing. A lost connection is reported in a later turn of the
+        event loop, and a write to its transport may raise before then."""
+        if not self.transport.is_closing():
+            self.transport.write(data)
+
     def close(self, reason: str) -> None:
         """Resolves ``closed`` with ``reason``, unless it is resolved already. The request's handler then ends the
         connection."""
@@ -101,7 +107,7 @@ class Clients:
                     data = encoded[kind] = encode(kind, event.position, "event", event.data)
                 unsent[client].append(data)
         for client, pieces in unsent.items():
-            self._write(client, pieces)
+            self._write(client, b"".join(pieces))
 
     async def keep_alive(self, every: float, position: Callable[[], str]) -> None:
         """Sends the current position to all listening clients except polls, once in ``every`` seconds and until
@@ -113,14 +119,14 @@ class Clients:
                 encoded = [encode(kind, position()) for kind in Kind if kind is not Kind.POLL]
                 for client in everybody[start : start + SLICE]:
                     if client.listens and client.kind is not Kind.POLL:
-                        self._write(client, [encoded[client.kind]])
+                        self._write(client, encoded[client.kind])
                 await asyncio.sleep(pause)
 
-    def _write(self, client: Client, pieces: list[bytes]) -> None:
+    def _write(self, client: Client, data: bytes) -> None:
         transport = client.transport
         if client.closed.done():
             return
-        transport.writelines(pieces)
+        client.write(data)
         if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
             client.close(SLOW)
             self.drop(transport)

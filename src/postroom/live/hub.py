@@ -171,7 +171,7 @@ class Hub:
             if client.kind is Kind.POLL:
                 client.close("")
             else:
-                client.transport.write(encode(client.kind, self._window.position, "reload", b"true"))
+                client.write(encode(client.kind, self._window.position, "reload", b"true"))
 
     def _close_void(self) -> None:
         for client in self.clients.all():
@@ -325,17 +325,17 @@ class Hub:
         """Sends the events after ``position`` and then the current position, or ``reload`` if this server cannot
         resume from there, and subscribes the client. Sends only as fast as the client reads, so one that asks for
         much and reads nothing costs little memory."""
-        kind, transport = client.kind, client.transport
+        kind = client.kind
         while missed := await self._missed(position, client.claims.audiences):
             if client.closed.done():
                 return
-            transport.write(b"".join(encode(kind, each.position, "event", each.data) for each in missed))
+            client.write(b"".join(encode(kind, each.position, "event", each.data) for each in missed))
             position = missed[-1].position
-            await self._sent(transport)
+            await self._sent(client.transport)
         if client.closed.done():  # revoked meanwhile, for example
             return
         end = encode(kind, self._window.position, "reload", b"true") if missed is None else None
-        transport.write(end or encode(kind, self._window.position))
+        client.write(end or encode(kind, self._window.position))
         self.clients.listen(client)
 
     async def _sent(self, transport: asyncio.WriteTransport) -> None:

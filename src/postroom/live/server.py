@@ -147,7 +147,7 @@ class LiveServer:
         last, rapid = 0.0, 0
         async for received in response:
             if received.type is WSMsgType.TEXT and client.claims.queues:
-                client.transport.write(frame(msgspec.json.encode(await self._answer(client.claims, received.data))))
+                client.write(frame(msgspec.json.encode(await self._answer(client.claims, received.data))))
                 continue
             if received.type not in (WSMsgType.PING, WSMsgType.PONG):
                 await response.close(code=WSCloseCode.UNSUPPORTED_DATA, message=b"this connection only sends")

@@ -1,0 +1,78 @@
+"""A client that disconnects while the server writes to it does not affect the other clients."""
+
+import asyncio
+import socket
+import struct
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+import uvloop
+
+from postroom import send_event
+from postroom.live.hub import SENT_TOGETHER
+from testbed.waiting import PATIENCE
+from tests.live.conftest import Server, token
+
+TURNS = 8
+"""The number of turns of the server's event loop that the burst takes."""
+HEADERS = {
+    "stream": "Accept: text/event-stream",
+    "websocket": "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+    "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==",
+}
+
+
+def read_until(connection, *markers):
+    received = b""
+    while not any(marker in received for marker in markers):
+        piece = connection.recv(65536)
+        assert piece, "the server has closed the connection"
+        received += piece
+
+
+def listen(server, transport):
+    connection = socket.create_connection(("127.0.0.1", server.port), PATIENCE)
+    request = f"GET /live/ HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token()}\r\n{HEADERS[transport]}"
+    connection.sendall(f"{request}\r\n\r\n".encode())
+    read_until(connection, b"id: ", b'{"id":')
+    return connection
+
+
+def shut_down(connection):
+    connection.shutdown(socket.SHUT_WR)
+
+
+def reset(connection):
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.close()
+
+
+def send_burst():
+    for number in range(TURNS * SENT_TOGETHER):
+        send_event(number, to="all")
+    send_event("last", to="all")
+
+
+@pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("loop", [asyncio, uvloop], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("transport", HEADERS)
+@pytest.mark.parametrize("leave", [shut_down, reset])
+def test_clients_leave_during_a_burst_of_events(broker_url, loop, transport, leave):
+    with ExitStack() as stack:
+        server = Server(broker_url, new_loop=loop.new_event_loop)
+        stack.callback(server.stop)
+        staying, *leaving = (stack.enter_context(listen(server, transport)) for _ in range(TURNS))
+
+        def leave_one_in_each_turn():
+            leave(leaving.pop())
+            if leaving:
+                asyncio.get_running_loop().call_soon(leave_one_in_each_turn)
+
+        def begin():
+            with ThreadPoolExecutor() as pool:  # send_event refuses to block an event loop.
+                pool.submit(send_burst).result()
+            leave_one_in_each_turn()
+
+        server.while_paused(begin)
+        read_until(staying, b'"last"')
