@@ -919,9 +919,19 @@ class TestOtherPromises:
         story.state.effects["a"], story.state.results["a"] = 1, ("unknown", None)
         assert story.broken() == broken
 
-    @pytest.mark.parametrize(("lost_until", "broken"), [(10, []), (2, ["left"])])
-    def test_only_a_lost_consumer_leaves_a_cancelled_flow_running(self, lost_until, broken):
-        story = FlowStory(STEP, queue=SYNC).fault(Harm.DISCONNECT, 1, lost_until).cancel("f", 10, True)
+    @pytest.mark.parametrize(
+        ("broker", "node", "lost_until", "broken"),
+        [
+            ("rabbitmq", ONE, 10, []),
+            ("rabbitmq", ONE, 2, ["left"]),
+            ("rabbitmq", PUBLISHER, 10, ["left"]),
+            ("postgresql", ONE, 10, ["left"]),
+            ("sqlite", ONE, 10, ["left"]),
+        ],
+    )
+    def test_only_a_lost_consumer_leaves_a_cancelled_flow_running(self, broker, node, lost_until, broken):
+        story = FlowStory(STEP, queue=SYNC).fault(Harm.DISCONNECT, 1, lost_until, [node]).cancel("f", 10, True)
+        story.plan.broker = broker
         story.state.left[f"running in {SYNC}"] = 1
         assert story.broken() == broken
 
@@ -1068,9 +1078,10 @@ class TestTheEndOfAFlow:
         story.state.checkpoints["f"] = [row]
         assert ("checkpoints_left" in story.broken()) == broken
 
-    def test_a_notification_is_kept_only_for_a_flow_that_never_began(self):
+    @pytest.mark.parametrize("row", ["?go", "!-cancelled"])
+    def test_a_notification_or_a_tombstone_is_kept_only_for_a_flow_that_never_began(self, row):
         done, cancelled = FlowStory(STEP).step(0, 1).returns("f:0"), FlowStory(STEP).cancel("f", 1, True)
-        done.state.checkpoints = cancelled.state.checkpoints = {"f": ["?go"]}
+        done.state.checkpoints = cancelled.state.checkpoints = {"f": [row]}
         assert (done.broken(), cancelled.broken()) == (["checkpoints_left"], [])
 
 
@@ -1239,10 +1250,24 @@ class TestCancelledFlows:
         story.plan.broker = "rabbitmq"
         assert ("step_order" in story.broken()) == broken
 
-    @pytest.mark.parametrize(("cancelled", "broken"), [(2.1, []), (0.5, ["flow_cancel"]), (9, ["flow_cancel"])])
-    def test_a_consumer_that_was_cut_off_may_begin_a_flow_that_then_ends(self, cancelled, broken):
-        story = FlowStory(Operation("child", operations=[STEP])).fault(Harm.DISCONNECT, 1, 2)
-        assert story.cancel("f", cancelled, True).step((0, 0), 10).returns("f:0.0").broken() == broken
+    @pytest.mark.parametrize(
+        ("broker", "cancelled", "broken"),
+        [
+            ("rabbitmq", 22.1, []),
+            ("rabbitmq", 0.5, ["flow_cancel"]),
+            ("rabbitmq", 29, ["flow_cancel"]),
+            ("postgresql", 22.1, ["flow_cancel"]),
+        ],
+    )
+    def test_a_consumer_that_was_cut_off_may_begin_a_flow_that_then_ends(self, broker, cancelled, broken):
+        story = FlowStory(Operation("child", operations=[STEP])).fault(Harm.DISCONNECT, 21, 22)
+        story.plan.broker = broker
+        assert story.cancel("f", cancelled, True).step((0, 0), 30).returns("f:0.0").broken() == broken
+
+    def test_a_flow_that_never_suspends_gets_no_new_event(self):
+        story = FlowStory(STEP).fault(Harm.DISCONNECT, 1, 2, [TWO])
+        story.plan.broker = "rabbitmq"
+        assert story.cancel("f", 2.1, True).step(0, 10).returns("f:0").broken() == ["flow_cancel"]
 
     def test_a_refused_cancellation_changes_nothing(self):
         assert self.begun(False).step(COMPENSATION, 4, effect=True).broken() == ["flow_cancel", "flow_lost"]

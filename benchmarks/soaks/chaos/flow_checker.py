@@ -172,7 +172,8 @@ def flow_cancel(round: Round) -> Findings:
             continue  # it had no step left
         if flow.status == "done" and last and reasons.for_an_unnoticed_cancellation(round, flow, last[-1]):
             continue
-        if flow.status == "done" and reasons.for_an_orphaned_flow(round, flow):
+        suspends = any(each.kind != "step" for each in flow.operations)
+        if flow.status == "done" and suspends and reasons.for_an_orphaned_flow(round, flow):
             continue  # It was suspended, and so got a new event.
         if flow.status != "unknown":
             yield f"it was cancelled, but its status is {flow.status!r}", [flow]
@@ -188,13 +189,15 @@ def flow_cancel(round: Round) -> Findings:
 
 def checkpoints_left(round: Round) -> Findings:
     """In the end only dead flows have checkpoints. Notifications for a flow that never began may be kept too, and
-    so may the result of ``run.once`` from a consumer that had lost the flow. Both expire."""
+    so may the result of ``run.once`` from a consumer that had lost the flow. So may the tombstone of a cancelled
+    event. All of these expire."""
     flows = {flow.id: flow for flow in round.flows}
     for event, steps in round.state.checkpoints.items():
         flow = flows.get(event)
         never_began = flow is not None and (flow.may_be_cancelled or not reasons.exists(round, flow))
         is_overtaken = flow is not None and any(reasons.for_a_lost_flow(round, flow, run) for run in flow.runs)
-        if not all((never_began and step[0] == "?") or (is_overtaken and step[0] == "!") for step in steps):
+        others = set(steps) - {"!-cancelled"} if flow is not None and flow.may_be_cancelled else steps
+        if not all((never_began and step[0] == "?") or (is_overtaken and step[0] == "!") for step in others):
             yield f"{event} is not dead, but has the rows {steps}", [flow] if flow else []
 
 

@@ -252,14 +252,17 @@ def for_a_void_cancellation(round: Round, event: Event) -> list[Fault]:
 
 
 def for_an_orphaned_flow(round: Round, flow: Flow) -> list[Fault]:
-    """The faults by which a consumer may have begun the flow after its event was taken from it and cancelled."""
+    """The faults by which a consumer may have begun the flow after its event was taken from it and cancelled. Only
+    RabbitMQ allows that, because it cannot tell whether an event still exists."""
+    if round.plan.broker != "rabbitmq":
+        return []
     if flow.cancelled is None or not flow.cancelled.answer or any(run.at < flow.cancelled.at for run in flow.runs):
         return []
     return [
         fault
         for fault in round.faults
         if fault.harm in LOSES_CLAIMS and flow.publish.at < fault.until and fault.at < flow.cancelled.at
-        if flow.cancelled.at < fault.until + round.plan.margin
+        if flow.cancelled.at < fault.until + round.plan.margin and set(fault.nodes) & set(round.plan.consumers)
     ]
 
 

@@ -17,6 +17,7 @@ from postroom import (
 )
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import broker, current
+from postroom.extensions.flows.cancelling import cancel
 from postroom.extensions.flows.signals import cancel_now
 from postroom.extensions.flows.store import FlowStore
 from tests.extensions.flows.effects import do, effects
@@ -79,6 +80,41 @@ def test_a_flow_that_reaches_its_last_step_during_the_call_is_not_reported_as_ca
     postroom.drain()
     assert effects == [None]
     assert [each.id for each in list_flows("shop", "done")] == [event]
+
+
+def test_the_id_of_a_flow_that_was_cancelled_before_it_began_can_be_used_again(postroom):
+    flow(Queue("shop", str))(lambda run, order: run.step(do, order))
+    assert cancel_event("shop", "order") is False
+    for order in ("first", "second"):
+        queue_json_publish("shop", order, event_id="order")
+        assert cancel_event("shop", "order") is True
+    assert event_status("shop", "order").state == "unknown"
+    assert list_flows("shop") == list_flows("shop", "cancelled") == []
+    queue_json_publish("shop", "third", event_id="order")
+    postroom.drain()
+    assert effects == ["third"]
+
+
+def test_a_flow_that_begins_during_the_call_does_not_outrun_the_signal(postroom):
+    @flow("shop")
+    def sell(run):
+        run.step(do, "charge")
+        try:
+            run.wait_for("paid")
+        except EventCancelled:
+            return run.step(do, "refund")
+        return run.step(do, "ship")
+
+    def begin_while_the_broker_cancels():
+        postroom.drain()
+        return True
+
+    event = queue_json_publish("shop", None)
+    assert cancel(broker(), "shop", event, False, begin_while_the_broker_cancels) is True
+    assert broker().purge("shop.signals") == 1  # The signal does not arrive in time.
+    notify_flow("shop", event, "paid")
+    postroom.drain()
+    assert effects == ["charge", "refund"]
 
 
 def test_a_notification_after_the_cancellation_does_not_end_the_wait(postroom):

@@ -15,6 +15,7 @@ from postroom.extensions.results.states import NOT_ENDED
 
 from . import signals
 from .failure import Failure
+from .machine import Cancel
 from .messages import Cancellation, message_for
 from .record import stored_in
 from .step_key import ID_PREFIX, step_key_of
@@ -42,24 +43,34 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> 
     return answer
 
 
-def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Callable[[], bool | None]) -> bool | None:
+def cancel(
+    its: Broker, queue: str, event_id: str, running: bool, proceed: Callable[[], bool | None], erasing: bool = False
+) -> bool | None:
     """Cancels a flow that has begun, and returns False for one that has ended. Otherwise it returns the answer of
-    ``proceed``, which cancels the event in the broker ``its``. With ``running``, an executing flow is interrupted."""
+    ``proceed``, which cancels the event in the broker ``its``. With ``running``, an executing flow is interrupted.
+    With ``erasing``, no tombstone is left, because the id itself may be what has to be erased."""
     results = results_beside(its, queue)
     if results is None:
         return proceed()
     row = results.one(event_id)
     if row is not None and row.state in NOT_ENDED:
         return signals.cancel_now(FlowStore(queue, its), event_id, running, stored_in(row))
-    if row is not None and (signals.has_flow(queue) or queue + SIGNALS_SUFFIX in its.queues()):
+    if row is not None and _is_flow(its, queue):
         return False  # the flow has ended, and an event that is left may still have to pass on its result
     answer = _cancel_in_broker(its, queue, event_id, proceed)
+    store = FlowStore(queue, its)
+    if answer and not erasing and _is_flow(its, queue):
+        store.leave_tombstone(event_id)
     if answer is not False and (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
         signal = message_for(Cancellation(event_id, running, repeat=True))
-        store = FlowStore(queue, its)
         store.publish(store.signals, lambda: [signal])
+        store.apply(event_id, stored_in(row), Cancel(signal.id))  # The flow could end before the signal arrives.
     return answer
+
+
+def _is_flow(its: Broker, queue: str) -> bool:
+    return signals.has_flow(queue) or queue + SIGNALS_SUFFIX in its.queues()
 
 
 def _cancel_in_broker(its: Broker, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:

@@ -19,7 +19,7 @@ def erase_event(erasure: Erasure, queue: str, event_id: str, proceed: Callable[[
     flow is only noted in ``erasure.kept`` and counts as erased, because ``erase`` handles the flow."""
     own = _own_row(erasure, queue, event_id)
     if own is None:
-        return cancel(erasure.broker, queue, event_id, False, proceed)
+        return cancel(erasure.broker, queue, event_id, False, proceed, erasing=True)
     if own.is_unfinished_flow:
         erasure.kept[queue].add(event_id)
         return True

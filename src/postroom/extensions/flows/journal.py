@@ -24,7 +24,7 @@ from .definition import Definition
 from .failure import CANCELLED
 from .history import INSERTED_SPACING, ONCE, History
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
-from .record import BEGUN, NOTIFIED, Begun, Record, Stored, Suspension, stored_in
+from .record import BEGUN, NOTIFIED, TOMBSTONE, Begun, Record, Stored, Suspension, stored_in
 from .step_key import StepKey, reported_name, step_key_in
 from .store import FlowStore
 from .timeline import LoadedRows, final_timeline, notable_failures
@@ -89,6 +89,8 @@ class Journal:
         self._adopt(next((stored_in(row) for row in rows if not row.step), None))
         label, steps = f"flow {definition.queue.name!r} {self.id}", [row for row in rows if row.step]
         self.history = History(label, steps, self.record.turn, self.record.instance)
+        if not self.history.rows and any(row.step == TOMBSTONE for row in steps):
+            self._leave_if_deleted()
         if before is not None and before.state is FlowState.DEAD:
             self._forget_late_failures()
 
@@ -114,6 +116,17 @@ class Journal:
         if before is not None and before.state is FlowState.WAITING and not before.record.can_resume:
             waits.sample(self._results.table, self.store.queue, before.record.step, stored.version - before.version)
         return stored
+
+    def _leave_if_deleted(self) -> None:
+        """Deletes the row of a flow that has just begun and raises LeaveFunction, if the broker no longer has its
+        event. A tombstone alone does not prove that, because the id may have been published again. Flows without a
+        tombstone do not ask, because the broker may have to search the whole queue."""
+        store = self.store
+        if h.RUNNER in self.event.headers or self.record.cancellation or not store.broker.deletes_events:
+            return
+        if store.call(lambda: store.broker.find(store.queue, self.id)) is None:
+            self._results.forget_named(self.id, [""], self._stored.version + 0.0004)  # A newer version is kept.
+            raise LeaveFunction(Drop("the flow was cancelled"))
 
     def _forget_late_failures(self) -> None:
         """Deletes the failures of items that were stored between ``forget_failure`` and the burial of the flow, which

@@ -15,6 +15,10 @@ NOTIFIED: Final = "?"
 BEGUN: Final = "!!"
 """The prefix of the row that reserves an idempotency key, which follows it. Release 0.3 ignores these rows."""
 
+TOMBSTONE: Final = "!-cancelled"
+"""The row which says that an event with this id was cancelled before its flow began. It is not the flow's own row,
+which would keep the id from being published again. Releases up to 0.4 ignore it."""
+
 WAIT: Final = "wait_for "
 """The prefix of the checkpoint of a wait."""
 

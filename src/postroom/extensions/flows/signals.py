@@ -187,6 +187,9 @@ def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:
 
 
 def _receive_cancellation(store: FlowStore, stored: Stored | None, signal: Cancellation, event: Message) -> None:
+    if stored is None and signal.repeat:  # A transaction has cancelled the event in the broker.
+        store.leave_tombstone(signal.flow)
+        stored = store.load(signal.flow)
     started = None if stored is None else stored.record.event
     if not signal.child and started is not None and started.published > event.published:
         is_the_same = stored is not None and stored.record.cancellation

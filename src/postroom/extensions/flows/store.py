@@ -22,7 +22,7 @@ from .fingerprint import details_in
 from .item_rows import ItemRows, is_complete
 from .machine import Action, Delivered, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
-from .record import NOTIFIED, SUSPENDED, Record, Stored, stored_in
+from .record import NOTIFIED, SUSPENDED, TOMBSTONE, Record, Stored, stored_in
 from .step_key import StepKey, item_id
 
 T = TypeVar("T")
@@ -78,6 +78,16 @@ class FlowStore:
             if found == row:  # the write has succeeded, and was repeated because its answer was lost
                 return after, action
             stored = None if found is None else stored_in(found)
+
+    def leave_tombstone(self, flow: str) -> None:
+        """Records that the broker has deleted the event of a flow that had not begun. A consumer that has lost its
+        claim may still have a copy of that event.
+
+        The caller must read the flow's row afterwards. A delivery writes that row before it looks for the tombstone,
+        so at least one of the two sees the other."""
+        if self.broker.deletes_events:
+            self.results.forget_named(flow, [TOMBSTONE])  # An earlier tombstone may be about to expire.
+            self.results.add(flow, TOMBSTONE, 0, StepState.CANCELLED, "", b"null", DEFAULT_RETENTION)
 
     # Resuming a flow
 

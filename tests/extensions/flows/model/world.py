@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
+from postroom.extensions.flows.record import TOMBSTONE
 from postroom.extensions.results import results as results_module
 from testbed.simulation import system
 from testbed.simulation.kernel import Process, Waiters, current, exit_process
@@ -198,11 +199,13 @@ class World:
     def check_table(self, letters):
         rows = self.table("SELECT event, step, item, body FROM results WHERE step <> ''", (), False)
         known = {event for (event,) in self.table("SELECT event FROM results WHERE step = ''", (), False)}
+        cancelled = {each.id for each in self.journal.flows.values() if each.cancelled or each.perhaps_cancelled}
         # A notification stays until it expires if its flow is unknown, or ends while it is being stored.
         left = [
             (event, step, item)
             for event, step, item, body in rows
             if event not in letters and not (body.startswith(b'"note ') and (self.history.seed or event not in known))
+            if not (step == TOMBSTONE and event in cancelled)
         ]
         assert not left, f"rows of ended flows are left: {left}"
         flows = self.journal.flows.values()
