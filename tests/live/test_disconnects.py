@@ -1,8 +1,9 @@
-"""A client that disconnects while the server writes to it does not affect the other clients."""
+"""A client that disconnects or stalls while the server writes to it does not affect the other clients."""
 
 import asyncio
 import socket
 import struct
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -76,3 +77,23 @@ def test_clients_leave_during_a_burst_of_events(broker_url, loop, transport, lea
 
         server.while_paused(begin)
         read_until(staying, b'"last"')
+
+
+@pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
+def test_stalled_clients_share_the_memory_of_a_burst(broker_url):
+    clients, events, size = 40, 16, 50_000
+
+    def send():
+        for _ in range(events):
+            send_event("x" * size, to="all")
+
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        server = Server(broker_url, new_loop=uvloop.new_event_loop)
+        stack.callback(server.stop)
+        stalled = [stack.enter_context(listen(server, "stream")) for _ in range(clients)]
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+        server.while_paused(lambda: pool.submit(send).result())
+        for connection in stalled:
+            read_until(connection, b"xxx")
+        assert tracemalloc.get_traced_memory()[0] < clients * events * size / 4

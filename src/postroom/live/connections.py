@@ -40,11 +40,11 @@ class Client:
         self.listens = False
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-    def write(self, data: bytes) -> None:
-        """Sends ``data``, unless the connection is closing. A lost connection is reported in a later turn of the
+    def write(self, *pieces: bytes) -> None:
+        """Sends ``pieces``, unless the connection is closing. A lost connection is reported in a later turn of the
         event loop, and a write to its transport may raise before then."""
         if not self.transport.is_closing():
-            self.transport.write(data)
+            self.transport.writelines(pieces)  # Joining them would copy each event for each client.
 
     def close(self, reason: str) -> None:
         """Resolves ``closed`` with ``reason``, unless it is resolved already. The request's handler then ends the
@@ -107,7 +107,7 @@ class Clients:
                     data = encoded[kind] = encode(kind, event.position, "event", event.data)
                 unsent[client].append(data)
         for client, pieces in unsent.items():
-            self._write(client, b"".join(pieces))
+            self._write(client, pieces)
 
     async def keep_alive(self, every: float, position: Callable[[], str]) -> None:
         """Sends the current position to all listening clients except polls, once in ``every`` seconds and until
@@ -119,14 +119,14 @@ class Clients:
                 encoded = [encode(kind, position()) for kind in Kind if kind is not Kind.POLL]
                 for client in everybody[start : start + SLICE]:
                     if client.listens and client.kind is not Kind.POLL:
-                        self._write(client, encoded[client.kind])
+                        self._write(client, [encoded[client.kind]])
                 await asyncio.sleep(pause)
 
-    def _write(self, client: Client, data: bytes) -> None:
+    def _write(self, client: Client, pieces: list[bytes]) -> None:
         transport = client.transport
         if client.closed.done():
             return
-        client.write(data)
+        client.write(*pieces)
         if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
             client.close(SLOW)
             self.drop(transport)
