@@ -433,3 +433,18 @@ def test_a_client_that_polls_is_not_refused_where_events_never_end(
         sending.cancel()
 
     asyncio.run(listen())
+
+
+def test_a_poll_without_events_is_answered(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postroom.live.hub.KEEP_ALIVE", 0.1)
+    server = start()
+
+    async def poll() -> None:
+        since = await position(server)
+        async with (
+            aiohttp.ClientSession(headers={"Postroom-Token": token()}) as session,
+            session.get(server.url, params={"since": since}) as answer,
+        ):
+            assert await answer.json() == {"id": since, "events": []}
+
+    asyncio.run(poll())

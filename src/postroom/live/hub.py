@@ -295,9 +295,7 @@ class Hub:
             missed = await self._missed(position, claims.audiences)
             if position and missed == [] and wait:
                 self.clients.listen(client)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(KEEP_ALIVE):
-                        await client.closed
+                await asyncio.wait([client.closed], timeout=KEEP_ALIVE)
                 await asyncio.sleep(TOGETHER)
                 missed = await self._missed(position, claims.audiences)
             reason = client.closed.result() if client.closed.done() else ""
