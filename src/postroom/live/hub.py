@@ -9,14 +9,14 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
 from postroom.base.policy.retry import backoff
-from postroom.base.wire.stream import Entry, StreamChanged, StreamReader
+from postroom.base.wire.stream import StreamChanged, StreamReader
 from postroom.errors import BrokerError
 from postroom.extend import Broker
 
@@ -30,6 +30,8 @@ from .token_bucket import RateLimit
 from .window import REPEATS_WITHIN, Ahead, StreamEvent, Window
 
 log = logging.getLogger("postroom.live")
+
+T = TypeVar("T")
 
 KEEP_ALIVE: Final = 25.0  # seconds; proxies close what is silent for 60
 READ_BACK: Final = 20_000  # entries that clients can resume from right after a start
@@ -80,7 +82,7 @@ class Hub:
         self._reader: StreamReader | None = None
         self._filled = False
         self._polled: set[str] | None = None  # None if nobody asks who is online
-        self._revocations = Revocations(broker, self._newest, self._close_void)
+        self._revocations = Revocations(broker, self._retry, self._close_void)
         self.connecting = RateLimit(CONNECTIONS_AT_ONCE, CONNECTIONS_EACH_SECOND, FINE)
         self._publishing = RateLimit(from_browsers.EVENTS_AT_ONCE, from_browsers.EVENTS_EACH_SECOND)
 
@@ -90,7 +92,7 @@ class Hub:
         """Follows the streams of events and revocations until cancelled. Enters ``serving`` when clients may connect,
         and exits it after telling all to disconnect. Calls ``ready`` once clients can receive events. Raises
         BrokerError for a permanent error."""
-        filling = asyncio.gather(self._fill(), self._revocations.read())
+        filling = asyncio.gather(self._retry(self._fill), self._retry(self._revocations.read))
         stack = AsyncExitStack()
         try:
             with suppress(TimeoutError):
@@ -120,32 +122,32 @@ class Hub:
     # The stream
 
     async def _fill(self) -> None:
-        """Reads the newest part of the stream into a new window, retrying until that succeeds, and replaces the
-        current window and reader."""
-        while True:
-            newest = await self._newest(EVENTS)
-            start = max(0, newest.offset - READ_BACK - REPEATS_WITHIN)
-            reader = await asyncio.to_thread(self._broker.reader, EVENTS, start)
-            try:
-                # A stream that is replaced just now may never reach this offset.
-                async with asyncio.timeout(FILLED_WITHIN):
-                    window = await _read_window(reader, start, newest.offset)
-            except (StreamChanged, TimeoutError) as error:
-                log.warning("the stream of live events cannot be read (%s); trying again until it succeeds", error)
-                await reader.close()
-                continue
-            if self._reader is not None:
-                await self._reader.close()
-            self._reader, self._window = reader, window
-            return
+        """Reads the newest part of the stream into a new window, and replaces the current window and reader. Raises
+        BrokerError."""
+        newest = await asyncio.to_thread(self._broker.newest, EVENTS)
+        start = max(0, newest.offset - READ_BACK - REPEATS_WITHIN)
+        reader = await asyncio.to_thread(self._broker.reader, EVENTS, start)
+        try:
+            # A stream that is replaced just now may never reach this offset.
+            async with asyncio.timeout(FILLED_WITHIN):
+                window = await _read_window(reader, start, newest.offset)
+        except TimeoutError:
+            await reader.close()
+            raise BrokerError("the stream of live events cannot be read in time") from None
+        except BrokerError:
+            await reader.close()
+            raise
+        if self._reader is not None:
+            await self._reader.close()
+        self._reader, self._window = reader, window
 
-    async def _newest(self, stream: str) -> Entry:
-        """Returns a stream's newest entry, retrying until the broker answers. At startup, raises permanent errors."""
+    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Returns the result of ``attempt``, retrying after each BrokerError. At startup, raises permanent errors."""
         for failures in itertools.count(1):
             try:
-                return await asyncio.to_thread(self._broker.newest, stream)
+                return await attempt()
             except BrokerError as error:
-                if error.permanent and self._reader is None:
+                if error.permanent and not self._filled:
                     raise
                 log.warning("%s; trying again until it succeeds", error)
                 await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
@@ -158,7 +160,7 @@ class Hub:
                 entries = await self._reader.read()
             except StreamChanged as error:
                 log.warning("%s: all pages are told to reload", error)
-                await self._fill()
+                await self._retry(self._fill)
                 self._send_reload()
                 continue
             for start in range(0, len(entries), SENT_TOGETHER):

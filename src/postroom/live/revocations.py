@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire.stream import Entry, StreamChanged, StreamReader
+from postroom.errors import BrokerError
 from postroom.extend import Broker
 
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED
@@ -27,13 +28,16 @@ Revoked = str | tuple[str, str]
 
 
 class Revocations:
-    """Tracks revoked tokens. ``newest`` returns a stream's newest entry. ``changed`` is called after a revocation."""
+    """Tracks revoked tokens. ``retry`` repeats a failed read. ``changed`` is called after a revocation."""
 
     def __init__(
-        self, broker: Broker, newest: Callable[[str], Awaitable[Entry]], changed: Callable[[], None]
+        self,
+        broker: Broker,
+        retry: Callable[[Callable[[], Awaitable[StreamReader]]], Awaitable[StreamReader]],
+        changed: Callable[[], None],
     ) -> None:
         self._broker = broker
-        self._newest = newest
+        self._retry = retry
         self._changed = changed
         self._revoked: dict[Revoked, float] = {}  # tokens issued until then are void
         self._has_digests = False  # most applications revoke by id, and need not hash each client's name
@@ -50,8 +54,8 @@ class Revocations:
 
     async def read(self) -> StreamReader:
         """Applies the last hour's revocations (older tokens have expired), and returns a reader for new ones. If that
-        takes longer than ``READ_WITHIN``, all tokens issued so far count as expired."""
-        newest = await self._newest(REVOKED)
+        takes longer than ``READ_WITHIN``, all tokens issued so far count as expired. Raises BrokerError."""
+        newest = await asyncio.to_thread(self._broker.newest, REVOKED)
         reader = await asyncio.to_thread(self._broker.reader, REVOKED, None, LIFETIME)
         offset = newest.offset if newest.message.published < time.time() - LIFETIME + 60 else -1
         try:
@@ -63,6 +67,9 @@ class Revocations:
         except TimeoutError:
             log.warning("not all revocations of the last hour could be read, so every client needs a new token")
             self._renewed_before = time.time()
+        except BrokerError:
+            await reader.close()
+            raise
         return reader
 
     async def follow(self, reader: StreamReader) -> None:
@@ -74,7 +81,7 @@ class Revocations:
             except StreamChanged as error:
                 log.warning("%s: revocations may be missing, so every client needs a new token", error)
                 await reader.close()
-                reader = await self.read()
+                reader = await self._retry(self.read)
                 self._renewed_before = time.time()
                 self._changed()
 
