@@ -19,8 +19,9 @@ from postroom.live import revoke
 from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
 from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, eventually
 from tests.live.conftest import ELSEWHERE, SECRET, Server, token
+from tests.live.test_revocations import status
 
 Start = Callable[..., Server]
 TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
@@ -448,3 +449,10 @@ def test_a_poll_without_events_is_answered(start: Start, monkeypatch: pytest.Mon
             assert await answer.json() == {"id": since, "events": []}
 
     asyncio.run(poll())
+
+
+def test_a_revocation_that_is_not_utf_8_is_skipped(start: Start) -> None:
+    server, revoked = start(), token()
+    server.broker.publish(REVOKED, [Message(new_id(), b'"\xff"', {}, time.time())], 0, PATIENCE)
+    revoke(7)
+    eventually(lambda: status(server, revoked) == 410)

@@ -93,7 +93,7 @@ class Revocations:
             appended = entry.message.published
             if self._known.setdefault(entry.message.id, appended) != appended:
                 continue
-            with suppress(msgspec.DecodeError):  # the first entry names nobody
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):  # the first entry names nobody
                 revoked = msgspec.json.decode(entry.message.body, type=Revoked)
                 self._has_digests |= DIGEST_PREFIX in str(revoked)
                 self._revoked[revoked] = max(appended, self._revoked.get(revoked, 0.0))
