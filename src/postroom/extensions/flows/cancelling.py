@@ -59,7 +59,7 @@ def cancel(
         return False  # the flow has ended, and an event that is left may still have to pass on its result
     answer = _cancel_in_broker(its, queue, event_id, proceed)
     store = FlowStore(queue, its)
-    if answer and not erasing and _is_flow(its, queue):
+    if answer and not erasing and its.deletes_events and _is_flow(its, queue):
         store.leave_tombstone(event_id)
     if answer is not False and (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.

@@ -17,7 +17,7 @@ BEGUN: Final = "!!"
 
 TOMBSTONE: Final = "!-cancelled"
 """The row which says that an event with this id was cancelled before its flow began. It is not the flow's own row,
-which would keep the id from being published again. Releases up to 0.4 ignore it."""
+which would keep the id from being published again. Release 0.3 ignores it."""
 
 WAIT: Final = "wait_for "
 """The prefix of the checkpoint of a wait."""
