@@ -1,7 +1,8 @@
-"""A live server survives a second fault of the broker while it recovers from a replaced stream."""
+"""A live server recovers from a replaced stream, even if the broker fails a second time meanwhile."""
 
 import asyncio
 import sqlite3
+import time
 from contextlib import closing
 from threading import Event
 
@@ -10,6 +11,7 @@ import pytest
 import uvloop
 
 from postroom import send_event
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.live import revoke
 from postroom.live.send import EVENTS, REVOKED
@@ -61,6 +63,17 @@ def assert_recovers(server, old_token, old_position):
 
 def position(server):
     return httpx.get(f"{server.url}health", timeout=PATIENCE, trust_env=False).json()["position"]
+
+
+@on_sqlite
+def test_a_server_that_has_read_no_revocation_follows_a_replaced_file(broker_url, start, tmp_path):
+    with closing(connect(broker_url)) as broker:
+        broker.publish(REVOKED, [Message(new_id(), b'"1"', {}, time.time() - 7200) for _ in range(50)], 0, PATIENCE)
+    server = start()
+    server.while_paused(lambda: delete_database(tmp_path))
+    revoked = token()
+    revoke(7)
+    eventually(lambda: status(server, revoked) == 410)
 
 
 @on_sqlite

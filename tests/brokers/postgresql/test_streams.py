@@ -154,6 +154,27 @@ def test_who_reads_an_emptied_stream_hears_of_it(site: PostgreSQL, broker: Broke
     assert len(read_now(broker.reader(name, 0), then)) == then
 
 
+@pytest.mark.parametrize("then", [3, 40])
+def test_a_reader_of_recent_entries_that_has_found_none_follows_an_emptied_stream(site, broker, then):
+    name, other, old = stream(), stream(), messages(20)
+    for each in old:
+        each.published -= 7200
+    broker.publish(name, old, 0, 10)
+    broker.publish(other, messages(1), 0, 10)
+    reader = broker.reader(name, None, 3600)
+
+    async def read_in_vain():
+        waiting = asyncio.create_task(reader.read())
+        await asyncio.sleep(0)
+        await read(broker.reader(other, 0), 1)  # The broker answers reads in order.
+        assert waiting.cancel()
+
+    asyncio.run(read_in_vain())
+    site.server.execute("DELETE FROM postroom.entries; DELETE FROM postroom.offsets", site.database)
+    broker.publish(name, sent := messages(then), 0, 10)
+    assert read_now(reader, 1) == [each.id for each in sent]
+
+
 def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
     """It gives their offsets to new ones."""
     name = stream()

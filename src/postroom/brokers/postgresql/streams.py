@@ -110,6 +110,7 @@ class Reader:
         self._streams = streams
         self._stream = stream
         self._after = None if start is None else start - 1
+        self._starts_by_age = start is None
         self._since = time.monotonic() - age
         self._last: tuple[int, str] | None = None
         """Offset and id of the entry that was read last."""
@@ -144,6 +145,9 @@ class Reader:
         last = self._last
         if self._after is None:
             self._after = offsets.before(connection, self._stream, time.monotonic() - self._since)
+        elif last is None and self._starts_by_age and self._after:
+            # After a restore or a failover, the recent entries may begin at a lower offset.
+            self._after = min(self._after, offsets.before(connection, self._stream, time.monotonic() - self._since))
         after = self._after if last is None else last[0]
         entries = offsets.read(connection, self._stream, after)
         if last is not None and (not entries or (entries[0].offset, entries[0].message.id) != last):

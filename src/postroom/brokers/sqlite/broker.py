@@ -86,9 +86,11 @@ class SQLiteBroker(TableBroker):
         return streams.entry(*rows[0])
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
+        since = None
         if start is None:
-            start = self._rows(streams.BEFORE, stream, time.time() - age)[0][0] + 1
-        following = streams.Following(self.path, stream)
+            since = time.time() - age
+            start = self._rows(streams.BEFORE, stream, since)[0][0] + 1
+        following = streams.Following(self.path, stream, since)
         return PollingReader(following.entries, start - 1, following.close)
 
     def history_tables(self) -> SegmentTables:

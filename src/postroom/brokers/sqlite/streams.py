@@ -49,12 +49,16 @@ def entry(offset: int, *columns: Any) -> Entry:
 
 
 class Following:
-    """Reads one stream for a ``PollingReader``, through a connection of its own."""
+    """Reads one stream for a ``PollingReader``, through a connection of its own. ``since`` is the time from which
+    the reader's first offset was derived, if it was."""
 
-    def __init__(self, path: str, stream: str) -> None:
+    def __init__(self, path: str, stream: str, since: float | None) -> None:
         self._handle = Handle(path)
         self.close = self._handle.disconnect
         self._stream = stream
+        self._since = since
+        self._start = 0
+        """The offset before the first entry since ``since``, in the file that is open."""
         self._last: str | None = None
         """The id of the entry that was read last."""
         self._opening = 0
@@ -63,18 +67,20 @@ class Following:
     def entries(self, offset: int, limit: int) -> Sequence[Entry]:
         """Returns the first entries after ``offset``. Raises StreamChanged if the file was replaced by one that lacks
         the entry that was read last."""
-        entries = self._read(_BEYOND, self._stream, offset, limit)
-        if self._opening != self._handle.openings:
+        with faults.as_broker_error(self._handle.path), self._handle.reading() as connection:
+            is_reopened = self._opening != self._handle.openings
+            if self._last is None and self._since is not None:
+                if is_reopened:  # In another file, the recent entries may begin at a lower offset.
+                    self._start = connection.execute(BEFORE, (self._stream, self._since)).fetchall()[0][0]
+                offset = min(offset, self._start)
+            elif self._last is not None and is_reopened:
+                there = [entry(*row).message.id for row in connection.execute(_AT, (offset,)).fetchall()]
+                if there != [self._last]:
+                    raise StreamChanged(
+                        f"{self._handle.path} was replaced: its stream {self._stream!r} lacks the entry {self._last}"
+                    )
             self._opening = self._handle.openings
-            there = [each.message.id for each in self._read(_AT, offset)]
-            if self._last is not None and there != [self._last]:
-                raise StreamChanged(
-                    f"{self._handle.path} was replaced: its stream {self._stream!r} lacks the entry {self._last}"
-                )
+            entries = [entry(*row) for row in connection.execute(_BEYOND, (self._stream, offset, limit)).fetchall()]
         if entries:
             self._last = entries[-1].message.id
         return entries
-
-    def _read(self, select: str, *values: object) -> list[Entry]:
-        with faults.as_broker_error(self._handle.path), self._handle.reading() as connection:
-            return [entry(*row) for row in connection.execute(select, values).fetchall()]
