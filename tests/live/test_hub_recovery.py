@@ -17,7 +17,7 @@ from postroom.live import revoke
 from postroom.live.send import EVENTS, REVOKED
 from testbed.waiting import PATIENCE, eventually
 from tests.live.conftest import Server, token
-from tests.live.test_disconnects import listen, read_until
+from tests.live.test_connections import listen, read_until
 from tests.live.test_revocations import status
 
 on_sqlite = pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
