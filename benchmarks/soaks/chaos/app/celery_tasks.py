@@ -9,6 +9,7 @@ from kombu.exceptions import OperationalError
 
 from benchmarks.soaks.chaos.workloads import CELERY_PROCESSES, PlannedError
 
+from .database import database
 from .queues import PLAN, Job
 from .workers import recording, work
 
@@ -35,7 +36,7 @@ for workload in PLAN.tasks:
         acks_late=workload.acks_late,
         reject_on_worker_lost=workload.reject_on_worker_lost,
         rate_limit=workload.rate_limit,
-        autoretry_for=(PlannedError, SoftTimeLimitExceeded),
+        autoretry_for=(PlannedError, SoftTimeLimitExceeded, database.Error),
         max_retries=workload.max_attempts - 1,
         default_retry_delay=0.3,
     )(run)
