@@ -51,7 +51,7 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
 
 
 def error_text(error: str, payloads: bool) -> str:
-    """Returns an error's first line, or only its type if the user may not see payloads."""
+    """Returns an error's first line, or at most its type if the user may not see payloads."""
     if payloads:
         return first_line(raised(error))
     kind, colon, _ = raised(error).partition(": ")

@@ -39,7 +39,7 @@ _key: ContextVar[Callable[[], str] | None] = ContextVar("postroom_idempotency_ke
 def idempotency_key() -> str:
     """Returns the key of the step that is running here, for services that deduplicate requests. It has up to 40
     characters, is the same for every attempt of the step, also after a crash, a requeue or a deploy, and differs from
-    the key of every other step.
+    the key of every other step. It can change if the database loses commits, as in a failover to a replica that lags.
 
     The first call in a step stores that the step has this key, so that a deploy cannot give it to another call. It
     blocks for that write, also in an async step, but for at most a second. After that the write goes on in the
