@@ -263,7 +263,15 @@ class RabbitNode:
 
     def delete_vhost(self, vhost: str) -> None:
         """Ends ``add_vhost``, with all that is in it."""
+        self.wait_for_declarations()
         self.evaluate(f'ok = rabbit_vhost:delete(<<"{vhost}">>, <<"tests">>)')
+
+    def wait_for_declarations(self) -> None:
+        """Waits until each channel has finished its current method, which it does even if its client was killed.
+
+        Call this before deleting the queues of a killed program. If a queue is deleted during its declaration,
+        RabbitMQ 3.10 can lose its supervisor of dead-letter workers, and later tests on the node fail."""
+        self.evaluate("[catch gen_server:call(Channel, flush, 10000) || Channel <- rabbit_channel:list_local()], ok")
 
     def control(self, *arguments: str) -> str:
         """``rabbitmqctl ARGUMENTS``, which takes about a second, and on a busy machine many; its output."""
@@ -294,16 +302,22 @@ class RabbitNode:
 
     def is_broken(self) -> bool:
         """Returns whether the node answers, but cannot store a message in a new quorum queue, which pika tries.
-        RabbitMQ 3.10 has been seen to stay in that state until it is restarted."""
+        Like Postroom's queues, that queue needs a dead-letter worker: see ``wait_for_declarations``."""
         import pika
 
         queue = f"probe-{uuid.uuid4().hex}"
+        arguments = {
+            "x-queue-type": "quorum",
+            "x-dead-letter-exchange": "",
+            "x-dead-letter-strategy": "at-least-once",
+            "x-overflow": "reject-publish",
+        }
         parameters = pika.URLParameters(f"{self.url}?blocked_connection_timeout=1&stack_timeout=5&heartbeat=5")
         try:
             with pika.BlockingConnection(parameters) as connection:
                 channel = connection.channel()
                 channel.confirm_delivery()
-                channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
+                channel.queue_declare(queue, durable=True, arguments=arguments)
                 channel.basic_publish("", queue, b"")
                 channel.queue_delete(queue)
         except pika.exceptions.NackError:

@@ -3,6 +3,7 @@
 import fcntl
 import gc
 import os
+import re
 import shutil
 import signal
 import uuid
@@ -93,11 +94,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def _errors_of(node: rabbit.RabbitNode, item: pytest.Item) -> str:
     """Returns the end of the node's log. If the node is broken, it returns the line that ``.ci/run`` looks for, and
-    the first crash of the node's storage, which is the likely cause."""
+    the first crash of the node's storage or of a dead-letter worker, which is the likely cause."""
     errors = node.errors()
     if not node.is_broken():
         return errors[-8000:]
-    first = max(0, errors.find("initial call: ra_log"))
+    crash = re.search("initial call: (ra_log|rabbit_fifo_dlx)", errors)
+    first = crash.start() if crash else 0
     return f"RABBITMQ IS BROKEN: {item.nodeid}\n{errors[first : first + 4000]}\n…\n{errors[-4000:]}"
 
 

@@ -24,10 +24,11 @@ MAX_RUNS = 8
 
 
 @pytest.fixture
-def stage(tmp_path: Path, rabbit_vhost: str) -> Iterator[Stage]:
+def stage(tmp_path: Path, rabbit_node: RabbitNode, rabbit_vhost: str) -> Iterator[Stage]:
     its = Stage(tmp_path, rabbit_vhost)
     yield its
     its.end()
+    rabbit_node.wait_for_declarations()
     with pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as connection:
         for name in ("plain", "plain.dead"):
             connection.channel().queue_delete(name)

@@ -126,11 +126,12 @@ def test_replicas_and_leaders_are_stated(broker: RabbitMQBroker, rabbit_node: Ra
 
 
 def test_connections_tell_program_host_and_queues(stage: Stage, rabbit_node: RabbitNode) -> None:
-    stage.consumer("--queue", "plain", "--queue", "batch")
+    some = stage.consumer("--queue", "plain", "--queue", "batch")
     every = stage.consumer("--all")
     stage.publish("plain", {"n": 1})
     stage.until(lambda: stage.ns() == [1])
     eventually(lambda: f"more (pid {every.pid})" in rabbit_node.client_properties())
+    eventually(lambda: f"batch (pid {some.pid})" in rabbit_node.client_properties())
     told = rabbit_node.client_properties()
     host = os.uname().nodename
     assert f'"postroom: tests.apps.shapes@{host} consumer plain, batch (pid ' in told
@@ -161,6 +162,7 @@ def stage(tmp_path: Path, rabbit_node: RabbitNode) -> Iterator[Stage]:
     its = Stage(tmp_path, rabbit_node.url)
     yield its
     its.end()
+    rabbit_node.wait_for_declarations()
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         for name in ("plain", "batch", "threads", "tasks"):
             connection.channel().queue_delete(name)

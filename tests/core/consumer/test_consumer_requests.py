@@ -37,6 +37,7 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     if request.param == "rabbitmq":
         node: RabbitNode = request.getfixturevalue("rabbit_node")
         url = node.url
+        node.wait_for_declarations()
         with pika.BlockingConnection(pika.URLParameters(url)) as connection:
             channel = connection.channel()
             for name in QUEUES:
