@@ -21,7 +21,7 @@ from .amqp.connection import Channel, ChannelClosed, Connection
 
 class PublishResult(enum.Enum):
     CONFIRMED = "RabbitMQ has confirmed it"
-    REFUSED = "RabbitMQ refused it: the queue is full or being deleted"
+    REFUSED = "RabbitMQ refused it: the queue is full or being deleted, or has no leader"
     RETURNED = "RabbitMQ has no such queue"
     LOST = "the connection was lost before RabbitMQ confirmed"  # it may be in the queue or not
 
