@@ -441,10 +441,11 @@ class TestCeleryTasks:
     @pytest.mark.parametrize(
         ("broker", "at", "excused"), [("postgresql", 1.2, True), ("postgresql", 30, False), ("rabbitmq", 1.2, False)]
     )
-    def test_a_crash_of_postgresql_voids_the_outcomes_of_running_tasks(self, broker, at, excused):
+    @pytest.mark.parametrize("fault", ["crash_broker", "move", "cut_over"])
+    def test_a_new_epoch_of_postgresql_voids_the_outcomes_of_running_tasks(self, fault, broker, at, excused):
         def crashed(**options):
             story = self.story(broker, **options).publish("a", queue=TASKS).run("a", 1)
-            story.records.append(Fault(at, at + 1, "crash_broker", Harm.DISCONNECT, story.plan.nodes))
+            story.records.append(Fault(at, at + 1, fault, Harm.DISCONNECT, story.plan.nodes))
             return story
 
         assert crashed().dead("a", crashes=1).broken() == ([] if excused else ["buried"])
@@ -1263,6 +1264,11 @@ class TestCancelledFlows:
         story = FlowStory(Operation("child", operations=[STEP])).fault(Harm.DISCONNECT, 21, 22)
         story.plan.broker = broker
         assert story.cancel("f", cancelled, True).step((0, 0), 30).returns("f:0.0").broken() == broken
+
+    @pytest.mark.parametrize(("since", "until", "broken"), [(2.5, 5, False), (3.5, 5, True), (2.2, 2.5, True)])
+    def test_a_flow_goes_on_after_its_compensation_only_if_the_cancellation_was_lost(self, since, until, broken):
+        story = self.begun(True).step(COMPENSATION, 4).fault(Harm.REWIND, since, until).step(2, 30, effect=True)
+        assert ("step_order" in story.broken()) == broken
 
     def test_a_flow_that_never_suspends_gets_no_new_event(self):
         story = FlowStory(STEP).fault(Harm.DISCONNECT, 1, 2, [TWO])

@@ -99,6 +99,7 @@ def step_order(round: Round) -> Findings:
             late = [run for run in runs if run.at > first.at and not reasons.for_a_late_step(round, runs, first, run)]
             if _compensates(other):
                 late = [run for run in late if not reasons.for_a_step_after_its_compensation(round, flow, run)]
+                late = [run for run in late if not reasons.for_a_lost_cancellation(round, flow, run)]
             if late:
                 yield f"step {step.name} ran after step {other.name} had begun", [flow]
 

@@ -228,6 +228,13 @@ def for_a_step_after_its_compensation(round: Round, flow: Flow, run: Run) -> lis
     ]
 
 
+def for_a_lost_cancellation(round: Round, flow: Flow, run: Run) -> bool:
+    """Whether a failover or restore that began before this run may have undone the flow's cancellation."""
+    if flow.cancel is None:
+        return False
+    return is_rewound(round, flow.cancel.at, min(run.at, flow.cancelled.at) if flow.cancelled else run.at)
+
+
 def for_a_second_start(round: Round, flow: Flow) -> list[Fault]:
     """The faults by which a flow that was cancelled before it began may have been published again."""
     assert flow.cancel is not None
@@ -418,8 +425,8 @@ def _is_reported(round: Round, fault: Fault, event: Event) -> bool:
     for node in set(fault.nodes).intersection(round.plan.consumers):
         back = _settled(round, node, fault.until + REPORT_DELAY, (Harm.STALL, *LOSES_CLAIMS))
         its = [run for run in runs if run.node == node and run.at < back]
-        if its and fault.name == "crash_broker" and round.plan.broker == "postgresql":
-            return False  # The consumer cannot tell a crash from a failover, so it discards the outcomes of its runs.
+        if its and fault.name in ("crash_broker", "move", "cut_over") and round.plan.broker == "postgresql":
+            return False  # The consumer cannot tell these from a failover, so it discards the outcomes of its runs.
         if back - fault.at >= LOST_AFTER - HEARTBEAT_INTERVAL or any(run.outcome == "killed" for run in its):
             return False
         reported = max([back, *(_outcome_stored(round, node, run) + REPORT_DELAY for run in its)])
