@@ -1,4 +1,4 @@
-"""Flows whose steps write to the broker's own PostgreSQL database. Each pauses at the gate "before" ahead of its
+"""Flows whose steps write to the broker's own PostgreSQL database. Most pause at the gate "before" ahead of their
 write, and at the gate "after" behind it."""
 
 import os
@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import psycopg
 
-from postroom import AsyncRun, Bury, Drop, Queue, Run, assign_queue, current_event, flow
+from postroom import AsyncRun, Bury, Drop, EventCancelled, Queue, Run, assign_queue, current_event, flow
 from postroom.extend import Extension, current
 
 from .acts import folder, gate, note
@@ -102,6 +102,16 @@ children = Queue("children", str)
 @flow(children)
 def child(run: Run, case: str):
     run.step(write_slowly, case)
+
+
+@flow("payments")
+def await_payment(run: Run, order: str):
+    try:
+        run.wait_for("paid", timeout=3600)
+    except EventCancelled:
+        run.step(write, "released")
+        raise
+    run.step(write, "shipped")
 
 
 @flow("async_flows", concurrency=20)

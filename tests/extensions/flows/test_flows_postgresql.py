@@ -1,10 +1,11 @@
 """Flows that are executing while PostgreSQL, which also has their steps' writes, fails over or restarts."""
 
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
-from postroom import Queue, event_status, list_flows
+from postroom import Queue, Run, cancel_event, event_status, flow, list_flows, notify_flow
 from postroom.core.runtime.runtime import override
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres, Replica
@@ -139,6 +140,38 @@ def test_a_burial_from_before_a_failover_fails_no_step(stage, primary, replica):
     stage.until(lambda: stage.ns("buried") or "is not buried yet" in stage.log())
     stage.open_gate("before")
     assert finish(stage, flows, replica) == ["within a burial"]
+
+
+@pytest.mark.parametrize(
+    ("signal", "state", "effect"),
+    [
+        pytest.param(partial(notify_flow, name="paid"), "done", "shipped", id="notification"),
+        pytest.param(cancel_event, "unknown", "released", id="cancellation"),
+    ],
+)
+def test_repeating_a_lost_signal_resumes_a_flow_without_a_timer(stage, primary, replica, signal, state, effect):
+    payments = Queue("payments", str)
+
+    @flow(payments)
+    def await_payment(run: Run, order: str):
+        """Declares the flow for this process. The consumer runs the one in ``tests.apps.failover``."""
+
+    def end_flow(server):
+        signal(payments, order)
+        stage.until(lambda: server.value("SELECT array(SELECT name FROM effects)", "shop") == [effect])
+        stage.until(lambda: event_status(payments, order).state == state)
+
+    (order,) = stage.publish("payments", "order")
+    stage.until(lambda: "is suspended" in stage.log() and stage.empty("payments"))
+    replica.catch_up()
+    replica.cut_off()
+    end_flow(primary)
+    fail_over(stage, primary, replica)
+    # This stands for the flow's own deletion of its timer, if that reaches the new server.
+    deletion = "WITH timers AS (DELETE FROM postroom.delayed RETURNING 1) SELECT count(*) FROM timers"
+    assert replica.value(deletion, "shop") == 1
+    assert event_status(payments, order).state == "waiting"
+    end_flow(replica)
 
 
 def test_no_result_is_kept_for_an_event_that_a_failover_has_lost(stage, primary, replica):
