@@ -44,6 +44,13 @@ def is_data_error(error: Exception) -> bool:
     return isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] in ("22", "23", "54", "P0")
 
 
+def is_pooler_refusal(error: Exception) -> bool:
+    """Returns whether PgBouncer has refused a transaction without forwarding it, as it does for
+    ``server_login_retry`` seconds after it has failed to reach the server. Only the text tells this from the loss of
+    a server during a commit, which has the same SQLSTATE."""
+    return isinstance(error, errors.ProtocolViolation) and "server login has been failing" in str(error)
+
+
 def explain(error: Exception, server: Server) -> str:
     """Returns a message that explains the error, with a remedy if one is known."""
     if isinstance(error, PostroomError):

@@ -128,12 +128,11 @@ class Publisher(TablePublisher):
             connection.give_up_at(max(call.deadline for call in calls))
             self._declare(connection, {call.queue for call in calls if not is_stream(call.queue)})
         except Exception as error:  # noqa: BLE001 - raised in the caller's thread
-            self._link.close()
             return self._again(calls, error)
         calls = take(calls)
         if not calls:
             return []
-        committed = False
+        committed, trip = False, None
         try:
             with connection.round_trip() as trip:
                 for statement, values in _inserts(calls):
@@ -153,17 +152,18 @@ class Publisher(TablePublisher):
             if committed:  # consumers also poll
                 self._link.close()
                 return []
+            if trip is not None and trip.error is not None and faults.is_pooler_refusal(trip.error):
+                return self._again(calls, trip.error)  # ``error`` is only the disconnection that follows it.
             if not connection.usable or (isinstance(error, psycopg.OperationalError) and error.sqlstate is None):
                 self._link.close()
                 for call in calls:
                     call.doubt(faults.explain(error, self._server), error)
                     call.gate.open()
                 return []
+            if getattr(error, "sqlstate", None) in _RECONNECT_STATES:
+                return self._again(calls, error)
             for call in calls:
                 call.taken = False
-            if getattr(error, "sqlstate", None) in _RECONNECT_STATES:
-                self._link.close()
-                return self._again(calls, error)
             if len(calls) > 1:  # retry each call alone, to isolate a bad one
                 return [again for call in calls for again in self._attempt([call])]
             self._fail(calls[0], error)
@@ -182,8 +182,12 @@ class Publisher(TablePublisher):
             execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
     def _again(self, calls: list[Call], error: Exception) -> list[Call]:
-        """Returns the calls to retry after ``error``, of which nothing was written, and first pauses if there are
-        any. Fails the others: all if the error is permanent, or else those whose deadlines are near."""
+        """Disconnects after ``error``, which has kept these calls from being written. Returns the calls to retry,
+        and first pauses if there are any. Fails the others: all if the error is permanent, or else those whose
+        deadlines are near."""
+        for call in calls:
+            call.taken = False
+        self._link.close()
         now = time.monotonic()
         left = [] if faults.is_permanent(error) else [call for call in calls if call.deadline > now + RETRY_INTERVAL]
         for call in calls:
