@@ -7,7 +7,7 @@ import pytest
 from postroom.base.wire import headers as h
 from testbed.waiting import PATIENCE
 from tests.core.consumer.simulated import SimulatedStage
-from tests.core.consumer.stage import Stage
+from tests.core.consumer.stage import Stage, kill
 from tests.forked import Process
 
 QUEUES = ("sound", "mail", "sms", "letters")
@@ -192,6 +192,22 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     assert set(attempts(stage, *range(205), *range(500, 505))) == {1}
     assert stage.dead("mail") == stage.dead("letters") == []
     assert stage.stop(consumer) == 0
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.parametrize("either", ["rabbitmq"], indirect=True)
+def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(either):
+    stage = either
+    stage.broker.declare("letters", keys=True)
+    stage.publish("letters", {"n": 1, "do": "fail for long"}, {"n": 2}, headers={h.KEY: "k"})
+    stage.consumer("--queue", "letters", app=APP)
+    stage.until(lambda: "runs again in 300 s" in stage.log())
+    (stage.folder / "fatal-letters").touch()
+    kill(stage.effects("begin")[0]["pid"])
+    stage.until(lambda: "letters cannot start" in stage.log())
+    (stage.folder / "fatal-letters").unlink()
+    stage.until(lambda: len(stage.ns("begin")) == 2)
+    assert (stage.ns("begin"), attempts(stage, 1)) == ([1, 1], [1, 1])
 
 
 def start_with(stage: Stage, fault: str, *flags: str) -> Process:
