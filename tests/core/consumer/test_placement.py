@@ -195,9 +195,9 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.parametrize("either", ["rabbitmq"], indirect=True)
-def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(either):
-    stage = either
+def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(rabbit_vhost, tmp_path, request):
+    stage = Stage(tmp_path, rabbit_vhost)
+    request.addfinalizer(stage.end)
     stage.broker.declare("letters", keys=True)
     stage.publish("letters", {"n": 1, "do": "fail for long"}, {"n": 2}, headers={h.KEY: "k"})
     stage.consumer("--queue", "letters", app=APP)
