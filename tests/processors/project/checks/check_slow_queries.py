@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+import statistics
 import time
 from collections.abc import Callable
 from typing import Any
@@ -189,25 +190,30 @@ def test_a_connection_that_opens_inside_an_execute_wrapper() -> None:
     new.close()
 
 
-def test_a_fast_query_costs_less_than_2_microseconds() -> None:
+def test_a_fast_query_costs_little_besides_reading_the_clock() -> None:
     """Looking for the line of each query would take longer than this."""
     context = {"connection": connection}
     queries = [f"SELECT {number}" for number in range(20)]
 
-    def seconds(call: Callable[..., Any], *arguments: Any) -> float:
+    def seconds(wrapper: Callable[..., Any]) -> float:
         began = time.perf_counter()
         for sql in queries * 10:
-            call(*arguments, sql, (), False, context)
+            wrapper(execute, sql, (), False, context)
         return time.perf_counter() - began
 
     def execute(sql: str, params: Any, many: bool, context: dict[str, Any]) -> None:
         pass
 
+    def only_time(execute, sql, params, many, context):
+        began = time.perf_counter()
+        execute(sql, params, many, context)
+        return time.perf_counter() - began
+
     before = measure.request_queries.set(measure.RequestQueries())
-    # The shortest of many short rounds, because other processes need the processor too.
-    cost = min(seconds(measure.measure, execute) for _ in range(500)) - min(seconds(execute) for _ in range(500))
+    # The wrappers take turns in short rounds, so that a change in the machine's speed affects both.
+    ratio = statistics.median(seconds(measure.measure) / seconds(only_time) for _ in range(500))
     measure.request_queries.reset(before)
-    assert cost / 200 < 2e-6
+    assert ratio < 6
 
 
 @pytest.mark.parametrize(
