@@ -35,6 +35,12 @@ def read_now(reader: StreamReader, count: int) -> list[str]:
     return ids(asyncio.run(read(reader, count)))
 
 
+def wait_for_cleanup(broker, name):
+    """Leaves the readers' connection idle. It deletes expired entries after the first read and before the second."""
+    for _ in range(2):
+        read_now(broker.reader(name, 0), 1)
+
+
 def test_what_is_committed_late_comes_late_and_to_everybody(site: PostgreSQL, broker: Broker) -> None:
     name = stream()
     start = broker.newest(name).offset + 1
@@ -109,27 +115,19 @@ def test_a_reader_says_since_when_the_server_is_away(
     asyncio.run(follow())
 
 
-def test_a_reader_leaves_a_connection_that_hangs(
-    site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_reader_leaves_a_connection_that_hangs(site, broker, monkeypatch, caplog):
     monkeypatch.setattr(Link, "timeout", 1.0)
     name, sent = stream(), messages(1)
     reader = broker.reader(name, broker.newest(name).offset + 1)
-
-    async def follow() -> None:
-        reading = asyncio.create_task(read(reader, 1))
-        with psycopg.connect(site.server.address(site.database), autocommit=True) as other:
-            while not (found := other.execute(READING).fetchall()):
-                await asyncio.sleep(0.01)
-        ((its,),) = found
-        os.kill(its, signal.SIGSTOP)
-        try:
-            await asyncio.to_thread(broker.publish, name, sent, 0, PATIENCE)
-            assert ids(await reading) == [sent[0].id]
-        finally:
-            os.kill(its, signal.SIGCONT)
-
-    asyncio.run(follow())
+    broker.publish(name, sent, 0, PATIENCE)
+    wait_for_cleanup(broker, name)  # A backend that is stopped with the stream's lock would block every reader.
+    backend = site.server.value(READING, site.database)
+    os.kill(backend, signal.SIGSTOP)
+    try:
+        assert read_now(reader, 1) == [sent[0].id]
+    finally:
+        os.kill(backend, signal.SIGCONT)
+    assert "the server does not answer" in caplog.text
 
 
 def test_a_mistake_in_the_url_is_raised(site: PostgreSQL) -> None:
@@ -147,6 +145,7 @@ def test_who_reads_an_emptied_stream_hears_of_it(site: PostgreSQL, broker: Broke
     reader = broker.reader(name, broker.newest(name).offset)
     broker.publish(name, messages(20), 0, 10)
     read_now(reader, 21)
+    wait_for_cleanup(broker, name)  # TRUNCATE could deadlock with it.
     site.server.execute("TRUNCATE postroom.entries, postroom.offsets", site.database)
     broker.publish(name, messages(then), 0, 10)
     with pytest.raises(StreamChanged):
