@@ -2,66 +2,55 @@
 # The first one creates .venv, which needs only Python 3.11 or newer.
 
 PYTHON := .venv/bin/python
-JOBS ?= 5
-# Each process gets tests that stand together, which share fixtures. Who has none left takes half of another's.
-PARALLEL := -m pytest -n $(JOBS) --dist worksteal
+JOBS ?= 4
+PARALLEL := -m pytest -n $(JOBS) --durations 5
 PYTEST := $(PYTHON) $(PARALLEL)
-# tests/quick.py decides which tests are quick. The markers only spare it those that are known to need a server.
-QUICK := --quick -m 'not (slow or rabbitmq or postgres or mariadb or browser)'
+# tests/tiers.py explains the tiers.
+SHORT := --tier short $(addprefix --area ,$(AREA))
 BROKER ?=
 POSTGRES ?= $(wildcard /usr/lib/postgresql/*/bin)
 CASE ?=
-# What runs on other versions beside the quick tests: each integration, both server brokers and the examples.
-INTEGRATIONS := \
-    tests/brokers/conformance/test_promises_publish.py tests/brokers/postgresql/test_round_trip.py \
-    tests/celery/test_backend.py tests/celery/test_lifecycle.py tests/celery/test_transactions.py \
-    tests/django/test_project.py::test_process_queue tests/extensions/test_sentry.py tests/flask tests/mount \
-    tests/core/outbox/test_connection_async.py tests/cli/supervise/test_run_reload.py tests/test_alembic.py \
-    tests/examples/test_fastapi.py 'tests/examples/test_chat.py::test_from_sign_up_to_five_hundred_invitations[sqlite]'
 
 # If this is set, each of the thousands of processes that tests start compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-quick test-all test-newest test-lowest test-brokers test-postgres test-docs mutants check bench soak docs clean
+.PHONY: run test test-medium test-all test-deps test-newest test-lowest test-brokers test-postgres mutants check bench soak docs clean
 
 run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
 
-test: .venv/.made ## the tests, without their longer forms [JOBS=5]
-	@testbed/install_broker.sh
-	@$(PYTEST) -m 'not slow'
+test: .venv/.made ## the short tests [AREA='live core/consumer' adds all tests of these folders] [JOBS=4]
+	@$(PYTEST) $(SHORT)
 
-test-quick: .venv/.made ## the tests that need no process, server or browser [JOBS=5]
-	@$(PYTEST) $(QUICK)
+test-medium: .venv/.made ## the tests that CI runs in addition
+	@$(PYTEST) --tier medium
 
-test-all: .venv/.made ## the tests and their longer forms, which are marked slow
-	@testbed/install_broker.sh
+test-all: .venv/.made ## all tests
 	@$(PYTEST)
 
-test-newest: ## the quick tests and the integrations on the newest Python here, with the newest dependencies
-test-lowest: ## the same on the oldest Python here, with the lowest versions that pyproject.toml allows
+test-deps: ## installs the servers and programs that some tests need [as root on Debian or Ubuntu]
+	@testbed/install_programs.sh
+
+test-newest: ## `make test` on the newest Python here, with the newest dependencies
+test-lowest: ## `make test` on the oldest Python here, with the lowest versions that pyproject.toml allows
 test-newest test-lowest: test-%: .run/%/.made
-	@testbed/install_broker.sh
-	@.run/$*/bin/python $(PARALLEL) $(QUICK)
-	@.run/$*/bin/python $(PARALLEL) --maxprocesses 2 -m 'not (slow or mariadb or browser)' $(INTEGRATIONS)
+	@.run/$*/bin/python $(PARALLEL) $(SHORT)
 
 test-brokers: .venv/.made ## the RabbitMQ tests on RabbitMQ 4.0 and 4.3 [as root on Debian]
-	@testbed/install_broker.sh
 	@failed=; \
 	for suite in trixie forky; do \
 	    testbed/build_broker.sh $$suite .run/brokers/$$suite && \
-	    POSTROOM_TEST_BROKER=.run/brokers/$$suite $(PYTEST) -m 'rabbitmq and not slow' || failed=1; \
+	    POSTROOM_TEST_BROKER=.run/brokers/$$suite $(PYTEST) -m rabbitmq || failed=1; \
 	done; test -z "$$failed"
 
 test-postgres: .venv/.made ## the PostgreSQL tests on each version that is installed [POSTGRES='FOLDER/bin …']
 	@failed=; \
 	for programs in $(POSTGRES); do \
 	    $$programs/postgres --version && \
-	    POSTROOM_TEST_POSTGRES=$$programs $(PYTEST) -m 'postgres and not slow' || failed=1; \
+	    POSTROOM_TEST_POSTGRES=$$programs $(PYTEST) -m postgres || failed=1; \
 	done; test -z "$$failed"
 
 mutants: .venv/.made ## applies small faults one by one, each of which a test must catch [CASE=name]
-	@testbed/install_broker.sh
 	@$(PYTHON) -m tests.mutants $(CASE)
 
 check: .venv/.made ## style, types, layers and borders
@@ -71,19 +60,14 @@ check: .venv/.made ## style, types, layers and borders
 	@.venv/bin/lint-imports --no-logo --no-cache > .venv/layers.log 2>&1 || { cat .venv/layers.log; exit 1; }
 	@$(PYTHON) -m tests.borders
 
-bench: .venv/.made $(if $(filter jobs celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql]; without CASE lists them
-	@$(PYTHON) -m benchmarks bench $(CASE) $(if $(BROKER),--broker '$(BROKER)')
+bench: .venv/.made $(if $(filter jobs celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
+	@$(PYTHON) -m benchmarks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW))
 
 soak: .venv/.made ## runs faults under load [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name] [SEED=n] [DURATION=seconds]; without CASE lists them
-	@$(PYTHON) -m benchmarks soak $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW)) $(if $(SEED),--seed $(SEED)) $(if $(DURATION),--seconds $(DURATION)) $(if $(FRAMEWORK),--framework $(FRAMEWORK))
+	@$(PYTHON) -m soaks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW)) $(if $(SEED),--seed $(SEED)) $(if $(DURATION),--seconds $(DURATION)) $(if $(FRAMEWORK),--framework $(FRAMEWORK))
 
 docs: .venv/.made ## builds the documentation site into build/site, and fails on any warning
 	@$(PYTHON) -m tools.site
-
-test-docs: .venv/.made .venv-newest/.made ## checks the links of the documentation and runs its examples, on Django 5.2 and the newest
-	@for python in $(PYTHON) .venv-newest/bin/python; do \
-	    test ! -x $$python || $$python -m pytest -n $(JOBS) tests/docs || exit 1; \
-	done
 
 clean: ## deletes files that tools have left, except .venv
 	@rm -rf build dist .run .cache .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
@@ -93,7 +77,7 @@ clean: ## deletes files that tools have left, except .venv
 define venv
 	@new_enough='import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))'; \
 	if ! $(PYTHON) -c "$$new_enough" 2>/dev/null; then \
-	    for python in python3.13 python3.12 python3.11 python3; do \
+	    for python in python3.14 python3.13 python3.12 python3.11 python3; do \
 	        $$python -c "$$new_enough" 2>/dev/null && break; \
 	        python=; \
 	    done; \
@@ -118,17 +102,6 @@ INSTALL := $(PYTHON) -m pip install -qq --disable-pip-version-check --constraint
 
 .run/newest/.made .run/lowest/.made: .run/%/.made: pyproject.toml .venv/.made
 	@$(PYTHON) -m testbed.environment $* $(@D)
-	@touch $@
-
-# The newest Django needs Python 3.12. On an older one, the examples run a second time in this environment.
-.venv-newest/.made: pyproject.toml constraints.txt .venv/.made
-	@mkdir -p $(@D)
-	@if ! $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 12))'; then \
-	    for python in python3.13 python3.12; do $$python -m venv --clear $(@D) 2>/dev/null && break; done; \
-	    if [ -x $(@D)/bin/python ]; then \
-	        $(@D)/bin/python -m pip install -qq --disable-pip-version-check --constraint constraints.txt --editable '.[dev]'; \
-	    else echo "Python 3.12 or newer is not installed, so the examples do not run on the newest Django" >&2; fi; \
-	fi
 	@touch $@
 
 # The systems that the benchmarks `jobs`, `celery`, `flows`, `rabbitmq`, `postgresql` and `live-peers` compare with, in their

@@ -139,5 +139,6 @@ nav:
       - Public API and stability: reference/public-interface.md
       - Security policy: security-policy.md
       - Contributing: contributing.md
+      - Soaks: soaks.md
       - Architecture: architecture.md
       - Dependencies: dependencies.md

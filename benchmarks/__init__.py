@@ -1,1 +1,1 @@
-"""Soaks, which cause faults under load, and benches, which measure speed as ratios within one run."""
+"""Benchmarks, which measure speed as ratios within one run."""

@@ -1,49 +1,12 @@
-"""``python -m benchmarks soak|bench [CASE]``: runs a case, or lists the cases."""
+"""``python -m benchmarks [CASE]`` runs a benchmark, or lists the benchmarks."""
 
-import argparse
 import importlib
 import sys
 
-from testbed import postgres
+from testbed.cases import BROKERS, CaseParser
 
 from . import page
 
-SOAKS = {
-    "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
-    "simulation": "plays such rounds with the real consumer on a virtual clock, where each seed repeats exactly",
-    "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
-    "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
-    "alarm": "sets RabbitMQ's memory alarm under load",
-    "long-jobs": "runs jobs that hold the GIL for three heartbeats, and that exceed RabbitMQ's consumer_timeout",
-    "broker-restarts": "kills RabbitMQ while events are published and consumed, and while queues are declared",
-    "cluster-kill": "kills each of a cluster's three nodes in turn",
-    "poison-neighbours": "publishes events that kill or hang their executor among a thousand good ones",
-    "hostile-workers": "workers that fork, exit, hang, close or cancel what is not theirs, among 5,000 good events",
-    "rubbish-in": "sends random bytes and JSON of the wrong type to a typed queue",
-    "bad-network": "blocks, cuts, delays and splits connections to RabbitMQ, in each direction",
-    "order": "checks the order of 200 keys while 4 consumers are killed, and how much faster they are than one",
-    "supervised-kill": "kills a process of twelve queues under supervisord each second, and restarts the whole group",
-    "releases": "upgrades under a released consumer, and runs released programs (rows: upgrade, programs)",
-    "reload": "saves the code 50 times under steady load, in postroom run --reload",
-    "schedules": "publishes periodic events from three consumers that are killed at random",
-    "limits": "checks a rate and a limit for each customer while 4 consumers are killed",
-    "shared-rate": "checks that two jobs on one queue keep its rate together, with two consumers",
-    "activity": "counts 100,000 repeated and unordered events of page views while the workers are killed",
-    "many-dead": "lists, filters, requeues and drops 100,000 dead letters in bounded memory",
-    "live-resume": "kills live servers and the broker while clients come and go: each gets all its events, once",
-    "message-kill": "kills live servers and workers while people write in the chat: each is told the truth",
-    "live-hostile": "has 2,000 clients of a live server read nothing or flood it, and times the others",
-    "mail-in": "reads answers as many mail programs write them, and 20,000 damaged mails",
-    "markdown-hostile": "renders messages that try to run scripts or to take long, and CommonMark's examples",
-    "mail-out": "sends 1,000 mails through a mail server that fails one in ten at random stages",
-    "push": "sends notifications through push services that fail at random, while the workers are killed",
-    "error-flood": "reports thousands of errors a second from four processes, which make one mail",
-    "wagtail": "installs Wagtail from PyPI: its tasks keep its indexes right, also if pages are deleted at once",
-    "celery": "downloads Celery's integration tests, and runs them with PostgreSQL as broker and result backend",
-    "celery-differential": "runs generated programs on Celery's worker and on Postroom, and compares their outcomes",
-    "celery-kills": "kills processes 30 times during 10,000 of Celery's tasks, on Postroom and on Celery's worker",
-    "broker-away": "stops the broker for a minute while a web server publishes in transactions and two relays run",
-}
 BENCHES = {
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "bulk": "compares enqueue_many of a job with queue_json_publish_many",
@@ -69,93 +32,19 @@ BENCHES = {
     "start": "measures time and memory of the import, the commands and idle processes",
     "dashboard": "times the dashboard's pages with 1,000 queues and 100,000 dead letters, and counts its requests",
 }
-BROKERS = ("sqlite", "rabbitmq", "postgresql")
-ON_EACH_BROKER = (
-    "chaos",
-    "celery-differential",
-    "poison-neighbours",
-    "hostile-workers",
-    "rubbish-in",
-    "order",
-    "limits",
-    "shared-rate",
-    "bulk",
-    "schedules",
-    "many-dead",
-    "reload",
-    "live-resume",
-    "message-kill",
-    "live",
-    "live-start",
-    "roundtrip",
-    "dashboard",
-    "history",
-    "mail-out",
-    "push",
-    "activity",
-    "error-flood",
-    "wagtail",
-)
-ON_SERVERS = ("deploy", "night", "scale")  # cases for each broker that has a server
-SEEDED = {
-    "chaos": ("seed", "seconds", "framework"),
-    "simulation": ("seed", "seconds"),
-    "celery-differential": ("seed", "seconds"),
-}
-DATABASES = ("activity",)  # cases that run on several databases
+ON_EACH_BROKER = ("bulk", "live", "live-start", "roundtrip", "dashboard", "history")
+ON_SERVERS = ("scale",)  # these run on each broker that has a server
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("kind", choices=("soak", "bench"))
-    parser.add_argument("case", nargs="?")
-    parser.add_argument("--broker", choices=BROKERS)
-    parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
-    parser.add_argument("--row", help="only this part of a case that has rows")
-    parser.add_argument("--seed", type=int, help="seeded soaks: the seed of the first round")
-    parser.add_argument(
-        "--seconds", type=float, help="seeded soaks: for how long rounds begin; night: the healthy load"
-    )
-    parser.add_argument(
-        "--framework", choices=("django", "sqlalchemy", "async-sqlalchemy"), help="the soak chaos: that of all rounds"
-    )
-    parser.add_argument("--short", action="store_true", help="the short form that the tests run")
+    parser = CaseParser("benchmarks", BENCHES)
     parser.add_argument("--write", action="store_true", help="also write the figures into docs/performance.md")
-    args = parser.parse_args()
-    cases, package = (SOAKS, "soaks") if args.kind == "soak" else (BENCHES, "speed")
-    if args.case is None:
-        for name, what in cases.items():
-            print(f"{name:20} {what}")
-        return 0
-    if args.case not in cases:
-        parser.error(f"no {args.kind} {args.case!r}; there are {', '.join(cases)}")
-    name = args.case.replace("-", "_") + ".soak" * (args.case in SEEDED)
-    module = importlib.import_module(f"benchmarks.{package}.{name}")
-    seeded = {
-        option: value for option in ("seed", "seconds", "framework") if (value := getattr(args, option)) is not None
-    }
-    for option in seeded.keys() - {*SEEDED.get(args.case, ()), *["seconds"] * (args.case == "night")}:
-        parser.error(f"the {args.kind} {args.case} has no --{option}")
-    if args.database is not None and args.case not in DATABASES:
-        parser.error(f"the {args.kind} {args.case} has no database")
-    if args.row is not None and args.row not in getattr(module, "ROWS", {}):
-        parser.error(f"the {args.kind} {args.case} has no row {args.row!r}")
+    args = parser.parse_case()
+    module = importlib.import_module(f"benchmarks.speed.{args.case.replace('-', '_')}")
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
-    if args.broker is not None and args.broker not in brokers:
-        parser.error(f"the {args.kind} {args.case} does not run on {args.broker}")
     held = True
-    options: list[dict[str, str]] = [{}]
-    if args.broker is not None:
-        options = [{"broker": args.broker}]
-    elif brokers and args.case != "night":  # which runs on both at once
-        options = [{"broker": broker} for broker in brokers if broker != "postgresql" or postgres.installed()]
-    if args.case in DATABASES:
-        databases = [args.database] if args.database else ["sqlite", "postgres"]
-        options = [{**option, "database": database} for option in options for database in databases]
-    if args.row:
-        options = [{**option, "row": args.row} for option in options]
-    for option in options:
-        result = module.run(short=args.short, **option, **seeded)
+    for options in parser.runs(args, module, brokers):
+        result = module.run(**options)
         print(result.line(), flush=True)
         if args.write:
             page.write(args.case, result.figures)

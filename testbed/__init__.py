@@ -1,1 +1,1 @@
-"""Servers, clients and helpers that tests and benchmarks share. This package imports neither of them."""
+"""Servers, clients and helpers that tests, soaks and benchmarks share. This package imports none of them."""

@@ -2,8 +2,9 @@
 
     python -m testbed.environment newest FOLDER    # the newest Python on this machine, and the newest packages
     python -m testbed.environment lowest FOLDER    # the oldest supported Python, and the lowest declared versions
+    python -m testbed.environment python           # only prints the path of the newest Python
 
-Both have the extra ``test``, whose own packages are as new as the others allow.
+Both environments have the extra ``test``, whose own packages are as new as the others allow.
 """
 
 import os
@@ -15,18 +16,18 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 
 PROBE = "import ensurepip, sys, venv; assert sys.version_info.releaselevel == 'final'; print(*sys.version_info[:3])"
 
 
 def create(kind: str, folder: Path) -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    found = pythons(project["requires-python"])
+    found = pythons(PROJECT["requires-python"])
     version = {"newest": max, "lowest": min}[kind](found)
     print(f"installing the {kind} versions for Python {'.'.join(map(str, version))} into {folder}", flush=True)
     subprocess.run([found[version], "-m", "venv", "--clear", "--without-pip", folder], check=True)
     constraints = folder / "constraints.txt"
-    constraints.write_text("\n".join(lowest_versions(project) if kind == "lowest" else []))
+    constraints.write_text("\n".join(lowest_versions(PROJECT) if kind == "lowest" else []))
     pip = [sys.executable, "-m", "pip", "--python", folder / "bin/python", "--disable-pip-version-check"]
     # Most modules are never imported, and compiling them all would take longer than the rest.
     options = ["-qq", "--no-compile", "--constraint", constraints]
@@ -59,4 +60,7 @@ def lowest_versions(project: dict[str, Any]) -> list[str]:
 
 
 if __name__ == "__main__":
-    create(sys.argv[1], Path(sys.argv[2]))
+    if sys.argv[1] == "python":
+        print(max(pythons(PROJECT["requires-python"]).items())[1])
+    else:
+        create(sys.argv[1], Path(sys.argv[2]))

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from testbed.installed import require
 from testbed.waiting import STARTING, eventually
 
 PATH = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"
@@ -60,8 +61,9 @@ def postfix(port: int, main: str = "", master: str = "") -> Iterator[Path]:
 
     Skips the test if Postfix is not installed, or if this is not root, which starts it."""
     program = shutil.which("postfix", path=PATH)
-    if program is None or os.geteuid() != 0:
-        pytest.skip("needs Postfix, and root to start it")
+    if os.geteuid() != 0:
+        pytest.skip("only root can start Postfix")
+    require("postfix", program is not None)
     folder = Path(tempfile.mkdtemp(prefix="postfix-"))
     try:
         folder.chmod(0o755)

@@ -266,6 +266,16 @@ class RabbitNode:
         self.wait_for_declarations()
         self.evaluate(f'ok = rabbit_vhost:delete(<<"{vhost}">>, <<"tests">>)')
 
+    def reset(self) -> None:
+        """Deletes all virtual hosts with their queues, policies and connections, and creates an empty default one."""
+        if self._server is None:
+            self.start()
+        self._server.send_signal(signal.SIGCONT)  # a failed test may have left it frozen
+        self.wait_for_declarations()
+        self.evaluate('[ok = rabbit_vhost:delete(Name, <<"tests">>) || Name <- rabbit_vhost:list_names()], ok')
+        self.add_vhost("/")
+        self.evaluate("catch mnesia:sync_log(), ok")  # the next test may kill the node at once
+
     def wait_for_declarations(self) -> None:
         """Waits until each channel has finished its current method, which it does even if its client was killed.
 
@@ -299,34 +309,6 @@ class RabbitNode:
         """The log without the errors that only close a channel, such as the question for a missing queue."""
         routine = ("Channel error on connection", "caused a channel exception")
         return "".join(line for line in self.log().splitlines(True) if not any(each in line for each in routine))
-
-    def is_broken(self) -> bool:
-        """Returns whether the node answers, but cannot store a message in a new quorum queue, which pika tries.
-        Like Postroom's queues, that queue needs a dead-letter worker: see ``wait_for_declarations``."""
-        import pika
-
-        queue = f"probe-{uuid.uuid4().hex}"
-        arguments = {
-            "x-queue-type": "quorum",
-            "x-dead-letter-exchange": "",
-            "x-dead-letter-strategy": "at-least-once",
-            "x-overflow": "reject-publish",
-        }
-        parameters = pika.URLParameters(f"{self.url}?blocked_connection_timeout=1&stack_timeout=5&heartbeat=5")
-        try:
-            with pika.BlockingConnection(parameters) as connection:
-                channel = connection.channel()
-                channel.confirm_delivery()
-                channel.queue_declare(queue, durable=True, arguments=arguments)
-                channel.basic_publish("", queue, b"")
-                channel.queue_delete(queue)
-        except pika.exceptions.NackError:
-            return True
-        except pika.exceptions.ConnectionClosedByBroker as error:
-            return bool(error.reply_code == pika.spec.INTERNAL_ERROR)
-        except (pika.exceptions.AMQPError, pika.adapters.utils.connection_workflow.AMQPConnectorException):
-            return False  # a test has stopped, frozen or blocked the node
-        return False
 
     def _write_files(self, config: str, plugins: list[str]) -> None:
         cookie = self.folder / ".erlang.cookie"

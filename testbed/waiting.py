@@ -14,6 +14,10 @@ PATIENCE = 60.0
 STARTING = 120.0
 """Seconds until a server counts as one that cannot start: several start at once, each with seconds of work to do."""
 
+PATIENT_SETTINGS = {"POSTROOM_PUBLISH_TIMEOUT": str(PATIENCE / 2)}
+"""The environment of programs that tests start. A first publish creates queues or tables, which on a busy machine
+takes longer than the default timeout. A test of that timeout sets its own."""
+
 
 def eventually(true: Callable[[], object], what: object = "it has not come true", seconds: float = PATIENCE) -> None:
     """Waits until something is so, asking again and again, and less often with time, or if a question takes long: it

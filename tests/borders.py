@@ -6,7 +6,6 @@ import ast
 import re
 import sys
 import tomllib
-from collections import defaultdict
 from pathlib import Path
 
 from tests.public_interface import FOR_PROGRAMS, FOR_USERS, listed
@@ -60,15 +59,6 @@ class Source:
                 match = re.fullmatch(r"(postroom\.\w+)[\w.:]*", node.value)
                 if match and match[1] in self.trees:
                     yield node.value
-
-    def private_names(self):
-        """Returns the private names that each feature and integration imports from outside itself."""
-        public, found = listed(FOR_USERS), defaultdict(set)
-        for module in self.trees:
-            for origin, name in self.imports(module) if (part := part_of(module)) else ():
-                if part_of(origin) != part and name not in {*public.get(origin, ()), *public["postroom"]}:
-                    found[part].add((origin, name))
-        return dict(found)
 
 
 def part_of(module):

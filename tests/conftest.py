@@ -3,7 +3,6 @@
 import fcntl
 import gc
 import os
-import re
 import shutil
 import signal
 import uuid
@@ -15,6 +14,7 @@ import pytest
 
 from testbed import mariadb, pgbouncer, postgres, rabbit
 from testbed.database import Database, DatabaseServer, sqlite_database
+from testbed.installed import require, require_program
 from tests.core.consumer import simulated
 from tests.django_projects import collection
 from tests.project import Project
@@ -22,12 +22,13 @@ from tests.project import Project
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-pytest_plugins = ["tests.quick"]
+pytest_plugins = ["tests.isolation", "tests.tiers"]
 
 SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    os.environ["PATH"] += f"{os.pathsep}/usr/sbin"  # Debian keeps servers there, but only root's PATH has it
     config.pluginmanager.register(collection)
     config.pluginmanager.register(simulated)
 
@@ -42,27 +43,6 @@ def pytest_make_collect_report(
     with collector.path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Marks the tests that drive a browser, which are the only ones that ``.ci/run`` may run a second time."""
-    if "chromium_installed" in getattr(item, "fixturenames", ()):
-        item.add_marker("browser")
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Two of the test processes get the tests that need RabbitMQ, as each node costs five seconds of a processor.
-
-    xdist gives each process an equal part of the list. One that has nothing left takes over the end of another's.
-    """
-    processes = getattr(config, "workerinput", {}).get("workercount", 1)
-    on_rabbitmq = [item for item in items if item.get_closest_marker("rabbitmq")]
-    half, part = len(on_rabbitmq) // 2, len(items) // processes
-    if processes > 2 and half < part:
-        others = [item for item in items if not item.get_closest_marker("rabbitmq")]
-        first = part - half
-        items[:] = on_rabbitmq[:half] + others[:first] + on_rabbitmq[half:] + others[first:]
 
 
 def pytest_collection_finish() -> None:
@@ -88,19 +68,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
             gc.enable()
     node = item.config.stash.get(SHARED_NODE, None)
     if report.failed and node is not None and item.get_closest_marker("rabbitmq"):
-        report.sections.append(("RabbitMQ's errors", _errors_of(node, item)))
+        report.sections.append(("RabbitMQ's errors", node.errors()[-8000:]))
     return report
-
-
-def _errors_of(node: rabbit.RabbitNode, item: pytest.Item) -> str:
-    """Returns the end of the node's log. If the node is broken, it returns the line that ``.ci/run`` looks for, and
-    the first crash of the node's storage or of a dead-letter worker, which is the likely cause."""
-    errors = node.errors()
-    if not node.is_broken():
-        return errors[-8000:]
-    crash = re.search("initial call: (ra_log|rabbit_fifo_dlx)", errors)
-    first = crash.start() if crash else 0
-    return f"RABBITMQ IS BROKEN: {item.nodeid}\n{errors[first : first + 4000]}\n…\n{errors[-4000:]}"
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -118,42 +87,31 @@ def signals_as_at_a_terminal() -> None:
 
 @pytest.fixture(scope="session")
 def rabbit_installed() -> None:
-    """The test needs a RabbitMQ server: skipped where there is none, failed where one is promised."""
-    if not rabbit.installed():
-        if rabbit.DEBIAN is not None:
-            pytest.fail(f"POSTROOM_TEST_BROKER: {rabbit.DEBIAN} holds no RabbitMQ; testbed/build_broker.sh makes one")
-        if os.environ.get("CI") == "true":
-            pytest.fail("rabbitmq-server is not installed: apt-get install rabbitmq-server")
-        pytest.skip("RABBITMQ IS NOT TESTED: rabbitmq-server is not installed (apt-get install rabbitmq-server)")
+    if rabbit.DEBIAN is not None and not rabbit.installed():
+        pytest.fail(f"POSTROOM_TEST_BROKER: {rabbit.DEBIAN} holds no RabbitMQ; testbed/build_broker.sh makes one")
+    require("rabbitmq-server", rabbit.installed())
 
 
 @pytest.fixture(scope="session")
 def amqp_tools() -> None:
-    """The test needs Debian's amqp-tools: skipped where they are missing, failed under CI."""
-    if shutil.which("amqp-publish") is None:
-        if os.environ.get("CI") == "true":
-            pytest.fail("amqp-tools is not installed: apt-get install amqp-tools")
-        pytest.skip("AMQP-TOOLS ARE NOT TESTED: not installed (apt-get install amqp-tools)")
+    require_program("amqp-publish", "amqp-tools")
 
 
-def _needs(program: str, package: str) -> None:
-    """Skips a test where the program of this Debian package is missing; fails it under CI, where it can be had."""
-    if shutil.which(program) is None:
-        if os.environ.get("CI") == "true" and shutil.which("apt-get") is not None:
-            pytest.fail(f"{program} is not installed: apt-get install {package}")
-        pytest.skip(f"{package.upper()} IS NOT TESTED: {program} is not installed (apt-get install {package})")
+@pytest.fixture(scope="session")
+def prometheus_installed() -> None:
+    require_program("prometheus", "prometheus")
 
 
 @pytest.fixture(scope="session")
 def supervisor() -> None:
     """The test needs supervisord."""
-    _needs("supervisord", "supervisor")
+    require_program("supervisord", "supervisor")
 
 
 @pytest.fixture(scope="session")
 def chromium_installed() -> None:
     """The test starts Chromium."""
-    _needs("chromium-headless-shell", "chromium-headless-shell")
+    require_program("chromium-headless-shell", "chromium-headless-shell")
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +131,7 @@ def browser(chromium_installed: None) -> "Iterator[Browser]":
 @pytest.fixture
 def notified_browser(browser: "Browser") -> "Iterator[Browser]":
     """One that shows notifications, which the headless shell refuses."""
-    _needs("chromium", "chromium")
+    require_program("chromium", "chromium")
     chromium = browser.browser_type.launch(executable_path=shutil.which("chromium"))
     yield chromium
     chromium.close()
@@ -182,61 +140,60 @@ def notified_browser(browser: "Browser") -> "Iterator[Browser]":
 @pytest.fixture(scope="session")
 def systemd() -> None:
     """The test needs systemd's tools; systemd itself need not run."""
-    _needs("systemd-analyze", "systemd")
+    require_program("systemd-analyze", "systemd")
 
 
 @pytest.fixture(scope="session")
 def nginx_installed() -> None:
     """The test needs nginx."""
-    _needs("nginx", "nginx-light")
+    require_program("nginx", "nginx-light")
 
 
 @pytest.fixture(scope="session")
 def nagios() -> None:
     """The test needs Nagios."""
-    _needs("nagios4", "nagios4-core")
+    require_program("nagios4", "nagios4-core")
 
 
 @pytest.fixture(scope="session")
-def rabbit_node(rabbit_installed: None, pytestconfig: pytest.Config) -> Iterator[rabbit.RabbitNode]:
-    """A RabbitMQ node of this test process's own, with the management plugin. Give each test a queue name of its own.
-
-    Whoever kills it starts it again. A start takes six seconds of a processor: a node of its own is for a test that
-    needs other settings.
-    """
+def _rabbit_node_of_process(rabbit_installed: None, pytestconfig: pytest.Config) -> Iterator[rabbit.RabbitNode]:
     with rabbit.RabbitNode(management=True) as node:
         pytestconfig.stash[SHARED_NODE] = node
         yield node
 
 
 @pytest.fixture(scope="module")
-def rabbit_vhost(rabbit_node: rabbit.RabbitNode) -> Iterator[str]:
-    """The URL of a virtual host for the tests of one file. Their queues have fixed names, in which a delayed event of
-    another file would come due."""
-    name = f"tests-{uuid.uuid4().hex}"
-    yield rabbit_node.add_vhost(name)
-    rabbit_node.delete_vhost(name)
+def rabbit_node(_rabbit_node_of_process: rabbit.RabbitNode) -> Iterator[rabbit.RabbitNode]:
+    """A RabbitMQ node with the management plugin. Each file finds it empty, but the tests of one file share it.
+
+    A test that kills it must start it again. A start takes six seconds of a processor, so only a test that needs
+    other settings should start a node of its own.
+    """
+    yield _rabbit_node_of_process
+    _rabbit_node_of_process.reset()
+
+
+@pytest.fixture(scope="module")
+def rabbit_vhost(rabbit_node: rabbit.RabbitNode) -> str:
+    """The URL of a second virtual host on that node."""
+    return rabbit_node.add_vhost(f"tests-{uuid.uuid4().hex}")
 
 
 @pytest.fixture(scope="session")
 def postgres_installed() -> None:
-    """The test needs PostgreSQL: skipped where it is not installed, failed where it is promised."""
-    if not postgres.installed():
-        if postgres.CHOSEN is not None:
-            pytest.fail(f"POSTROOM_TEST_POSTGRES: {postgres.CHOSEN} has no program postgres")
-        if os.environ.get("CI") == "true":
-            pytest.fail("PostgreSQL is not installed: apt-get install postgresql")
-        pytest.skip("POSTGRESQL IS NOT TESTED: it is not installed (apt-get install postgresql)")
+    if postgres.CHOSEN is not None and not postgres.installed():
+        pytest.fail(f"POSTROOM_TEST_POSTGRES: {postgres.CHOSEN} has no program postgres")
+    require("postgresql", postgres.installed())
 
 
 @pytest.fixture(scope="session")
 def mariadb_installed() -> None:
-    """The test needs MariaDB: the same."""
-    if not mariadb.installed():
-        packages = "mariadb-server-core mariadb-client-core"
-        if os.environ.get("CI") == "true" and shutil.which("apt-get") is not None:
-            pytest.fail(f"MariaDB is not installed: apt-get install {packages}")
-        pytest.skip(f"MARIADB IS NOT TESTED: it is not installed (apt-get install {packages})")
+    require("mariadb-server-core", mariadb.installed())
+
+
+@pytest.fixture(scope="session")
+def pgbouncer_installed() -> None:
+    require("pgbouncer", pgbouncer.installed())
 
 
 @pytest.fixture(scope="session")
@@ -248,12 +205,8 @@ def postgres_server(postgres_installed: None) -> Iterator[postgres.Postgres]:
 
 
 @pytest.fixture(scope="session")
-def bouncer(postgres_server: postgres.Postgres) -> Iterator[pgbouncer.PgBouncer]:
+def bouncer(pgbouncer_installed: None, postgres_server: postgres.Postgres) -> Iterator[pgbouncer.PgBouncer]:
     """A PgBouncer of this test process's own in front of ``postgres_server``, in transaction mode."""
-    if not pgbouncer.installed():
-        if os.environ.get("CI") == "true" and shutil.which("apt-get") is not None:
-            pytest.fail("PgBouncer is not installed: apt-get install pgbouncer")
-        pytest.skip("PGBOUNCER IS NOT TESTED: it is not installed (apt-get install pgbouncer)")
     with pgbouncer.PgBouncer(postgres_server) as server:
         yield server
 
@@ -320,13 +273,3 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Project]
 def local(tmp_path: Path) -> Project:
     """The same on SQLite only, for tests that do not depend on the broker."""
     return Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
-
-
-@pytest.fixture
-def own_registry() -> Iterator[None]:
-    """Keeps the queues, workers and settings of a test away from other tests."""
-    from postroom.core.runtime import runtime
-
-    previous = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(previous)

@@ -11,7 +11,7 @@ from postroom.base.wire.message import new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
 from testbed import waiting
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, PATIENT_SETTINGS
 from tests import forked
 from tests.forked import Process
 
@@ -74,6 +74,7 @@ class Project:
         (package / "workers.py").write_text(WORKERS)
         self.environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("POSTROOM_")},
+            **PATIENT_SETTINGS,
             "POSTROOM_APP": "shop",
             "POSTROOM_BROKER": broker,
             "COLUMNS": "100",

@@ -98,6 +98,7 @@ def revise(folder: Path, options: str = "") -> None:
     (folder / "versions" / "first.py").write_text(REVISION.format(options=options))
 
 
+@pytest.mark.medium
 def test_autogenerate_drops_only_what_the_application_has_removed(database: Database, tmp_path: Path) -> None:
     engine = create_engine(database.url, poolclass=NullPool)
     create_tables(engine)
@@ -109,6 +110,7 @@ def test_autogenerate_drops_only_what_the_application_has_removed(database: Data
     assert said.count("remove_table") == said.count("('remove_table', Table('events'") > 0, said
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 @pytest.mark.parametrize(
     ("plugin", "more", "passes"),
@@ -148,6 +150,7 @@ def name(postgres_server: Postgres) -> Iterator[str]:
     postgres_server.drop(name)
 
 
+@pytest.mark.medium
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("way", "namespace", "version"), [("psycopg", "", 1), ("asyncpg", "My-1", 0), ("offline", "", 0)]

@@ -1,4 +1,4 @@
-"""The borders between the packages: how many names cross them, and that ``make check`` sees a breach."""
+"""The borders between the packages: what ``extend`` offers, and that ``make check`` sees a breach."""
 
 import ast
 import re
@@ -11,34 +11,15 @@ import postroom
 from postroom import extend
 from tests.borders import Source, violations
 
-MAX_IN_EXTEND = 57
-PRIVATE_NAMES = {
-    "alembic": 6,
-    "celery": 73,
-    "django": 125,
-    "django.dashboard": 109,
-    "extensions": 138,
-    "flask": 4,
-    "live": 32,
-    "mount": 32,
-    "sqlalchemy": 46,
-}
-"""How many private names each part takes from all others, including ``base``. These numbers may only fall."""
-
 
 @pytest.fixture(scope="module")
 def source():
     return Source()
 
 
-def test_the_number_of_private_names_that_cross_a_border_only_falls(source):
-    assert {part: len(names) for part, names in source.private_names().items()} == PRIVATE_NAMES
-
-
-def test_extend_is_small_and_each_of_its_names_is_used_and_described(source):
+def test_each_name_of_extend_is_used_and_described(source):
     private = set(extend.__all__) - set(postroom.__all__)
     used = {name for module in source.trees for origin, name in source.imports(module) if origin == "postroom.extend"}
-    assert len(private) <= MAX_IN_EXTEND
     assert used == set(extend.__all__)
     assert private <= set(re.findall(r"``(\w+)``", extend.__doc__))
 

@@ -120,11 +120,13 @@ def bare_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return install(tmp_path_factory.mktemp("bare"), wheel, *PINNED)
 
 
+@pytest.mark.medium
 def test_the_wheel_and_the_sdist_pass_twine(wheel: Path) -> None:
     ended = run(sys.executable, "-m", "twine", "check", "--strict", wheel, f"{NAME}.tar.gz", cwd=wheel.parent)
     assert ended.returncode == 0, ended.stdout
 
 
+@pytest.mark.medium
 def test_the_wheel_has_the_files_of_the_package_and_no_others(wheel: Path, tracked: set[str]) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
@@ -133,6 +135,7 @@ def test_the_wheel_has_the_files_of_the_package_and_no_others(wheel: Path, track
     assert packed == {name for name in tracked if name.startswith("src/")}
 
 
+@pytest.mark.medium
 def test_the_sdist_adds_only_what_builds_the_wheel(wheel: Path, tracked: set[str]) -> None:
     with tarfile.open(wheel.with_name(f"{NAME}.tar.gz")) as archive:
         names = {each.name.removeprefix(f"{NAME}/") for each in archive if each.isfile()}
@@ -141,6 +144,7 @@ def test_the_sdist_adds_only_what_builds_the_wheel(wheel: Path, tracked: set[str
     assert packed == {name for name in tracked if name.startswith("src/")} | for_building
 
 
+@pytest.mark.medium
 def test_the_command_the_doctor_and_the_dashboard_show_the_version(python: Path, tmp_path: Path) -> None:
     command = python.with_name("postroom")
     assert run(command, "--version", cwd=tmp_path).stdout == f"postroom {__version__}\n"
@@ -148,11 +152,13 @@ def test_the_command_the_doctor_and_the_dashboard_show_the_version(python: Path,
     assert f"<small>Postroom {__version__}</small>" in run(python, USE, "dashboard", cwd=tmp_path).stdout
 
 
+@pytest.mark.medium
 def test_each_extra_for_users_is_tried_and_none_was_removed() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
     assert set(extras) == {*USES, "dev", "example", "peers", "test"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("extra", "use"), [(extra, use) for extra, uses in USES.items() for use in uses])
 @pytest.mark.parametrize("python", ["pinned"], indirect=True)
 def test_a_missing_extra_is_named(extra: str, use: str, python: Path, bare_python: Path, tmp_path: Path) -> None:
@@ -182,6 +188,7 @@ def test_an_extra_works_alone_with_the_newest_versions(
         assert ended.returncode == 0, ended.stdout
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("broker", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_events_of_all_sizes_are_published_and_consumed(
     broker: str, python: Path, tmp_path: Path, request: pytest.FixtureRequest

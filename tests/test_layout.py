@@ -1,4 +1,4 @@
-"""Tests mirror the source, and what they share with the benchmarks is in ``testbed``."""
+"""Tests mirror the source, and what they share with the soaks and the benchmarks is in ``testbed``."""
 
 import re
 import subprocess
@@ -18,6 +18,7 @@ WITHOUT_A_PACKAGE = {
     "docs",
     "examples",
     "mutants",
+    "soaks",
     "testbed",
 }
 """The folders of ``tests`` that test something other than one package of Postroom."""
@@ -47,9 +48,18 @@ def test_each_file_is_named_after_a_module_or_its_package() -> None:
 
 @pytest.mark.parametrize(
     ("folder", "forbidden"),
-    [("testbed", "tests"), ("testbed", "benchmarks"), ("benchmarks", "tests"), ("tests", "benchmarks")],
+    [
+        ("testbed", "tests"),
+        ("testbed", "benchmarks"),
+        ("testbed", "soaks"),
+        ("benchmarks", "tests"),
+        ("benchmarks", "soaks"),
+        ("soaks", "tests"),
+        ("soaks", "benchmarks"),
+        ("tests", "benchmarks"),
+    ],
 )
-def test_tests_and_benchmarks_share_only_the_testbed(folder: str, forbidden: str) -> None:
+def test_shared_code_is_in_the_testbed(folder: str, forbidden: str) -> None:
     """Also finds a module's name in a string, as after ``-m``. Only the tests of the benchmarks may import those."""
     imports = re.compile(rf"""\b(from|import) {forbidden}(\.\w| import |$)|["']{forbidden}\.\w""", re.MULTILINE)
     files = [file for file in (ROOT / folder).rglob("*.py") if not file.is_relative_to(TESTS / "benchmarks")]

@@ -44,6 +44,7 @@ print(json.dumps([missing, unlisted, sorted(commands), "postroom" in get_install
 """
 
 
+@pytest.mark.medium
 def test_every_public_name_exists_and_every_exported_name_is_listed(tmp_path):
     public = json.dumps({module: sorted(names) for module, names in PUBLIC.items()})
     command = [sys.executable, "-c", IMPORT_EVERYTHING]
@@ -79,6 +80,7 @@ def test_the_manual_the_examples_and_the_migrations_import_only_public_names(pat
     assert private == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("module", listed(STARTED))
 def test_a_running_process_can_start_its_children_by_their_old_names(module, tmp_path):
     """Each of them reads a file descriptor from its first argument."""

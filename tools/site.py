@@ -26,6 +26,7 @@ OUTSIDE = {
     "README.md": "index.md",
     "ARCHITECTURE.md": "architecture.md",
     "CONTRIBUTING.md": "contributing.md",
+    "soaks/README.md": "soaks.md",
     "SECURITY.md": "security-policy.md",
     "LICENSE": "license.txt",
     "examples/chat/README.md": "examples/chat.md",

@@ -5,8 +5,8 @@ import os
 import time
 from dataclasses import dataclass
 
-from benchmarks.apps.record import record
-from benchmarks.processes import cpu
+from testbed.apps.record import record
+from testbed.processes import cpu
 
 EVENTS = int(os.environ.get("DRAIN_EVENTS", "0"))
 

@@ -3,8 +3,8 @@
 import time
 from functools import partial
 
-from benchmarks.apps.record import record
 from postroom import AsyncRun, Run, current_event, flow, notify_flow
+from testbed.apps.record import record
 
 STEPS = 50
 TOGETHER = 16

@@ -3,7 +3,7 @@
 from huey import SqliteHuey
 
 from benchmarks.apps.count import Count
-from benchmarks.apps.record import folder
+from testbed.apps.record import folder
 
 huey = SqliteHuey(filename=str(folder() / "huey.db"))
 count = Count("huey")

@@ -2,7 +2,7 @@
 
 import sitecustomize  # type: ignore[import-not-found]  # the one in benchmarks/tracing
 
-import benchmarks.apps.empty  # noqa: F401  # declares the queue
+import testbed.apps.empty  # noqa: F401  # declares the queue
 from postroom import queue_json_publish
 
 queue_json_publish("nothing", {"n": 1})

@@ -3,8 +3,8 @@
 import time
 from typing import Any
 
-from benchmarks.apps.record import record
 from postroom import Queue, assign_queue
+from testbed.apps.record import record
 
 wake: Queue[dict[str, Any]] = Queue("wake", dict[str, Any])
 

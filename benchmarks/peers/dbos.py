@@ -14,7 +14,7 @@ import time
 
 from dbos import DBOS
 
-from benchmarks.apps.record import record
+from testbed.apps.record import record
 
 STEPS, TOGETHER = 50, 16  # as in benchmarks.apps.flows
 POLLING = 0.05

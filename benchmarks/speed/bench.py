@@ -12,10 +12,10 @@ import msgspec
 
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.wake import wake
-from benchmarks.result import progress
-from benchmarks.scene import ROOT, Scene, until
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
 from postroom.core.runtime.runtime import broker
+from testbed.result import progress
+from testbed.scene import ROOT, Scene, until
 from testbed.waiting import PATIENCE
 
 PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it for the cases that need it
@@ -129,7 +129,7 @@ class Bench:
         publishes, has begun, the file is emptied. Without arguments it is the worker of ``benchmarks.apps.wake``."""
         waits = self.here.folder / "waits"
         waits.unlink(missing_ok=True)
-        process = consumer() if consumer else self.here.consumer("wake")
+        process = consumer() if consumer else self.here.consumer("benchmarks.apps.wake")
         if publish:
             publish()
         else:

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypedDict
 
-from benchmarks.result import Result
-from benchmarks.scene import scene
 from benchmarks.speed.bench import Figures, rounds
 from postroom import Queue, configure, job, queue_json_publish_many
+from testbed.result import Result
+from testbed.scene import scene
 
 EVENTS, ROUNDS, SECONDS = 5000, 21, 40
 

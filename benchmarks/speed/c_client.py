@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.scene import ROOT, Scene
 from postroom.brokers.rabbitmq import messages
+from testbed.scene import ROOT, Scene
 
 SOURCE = ROOT / "benchmarks" / "c" / "amqp_speed.c"
 

@@ -11,11 +11,11 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
 from functools import partial
 
-from benchmarks.result import Result
-from benchmarks.scene import scene, until
 from benchmarks.speed import jobs
 from benchmarks.speed.bench import Figures, rounds
 from benchmarks.speed.jobs_bench import Contender, Project, Site
+from testbed.result import Result
+from testbed.scene import scene, until
 
 PEERS = ("celery", "potatoq")
 EMPTY_PROCESSES = 2

@@ -8,8 +8,6 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, scene, until
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id, new_ids
 from postroom.brokers.base import Broker
@@ -18,6 +16,8 @@ from postroom.brokers.interface.inspection import Figures
 from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
+from testbed.result import Result, progress
+from testbed.scene import Scene, scene, until
 
 QUEUES = 1_000
 LETTERS = 100_000
@@ -50,7 +50,7 @@ def run(broker: str, short: bool = False) -> Result:
 
 
 def _count_requests(here: Scene, node: RabbitNode, seconds: str, result: Result) -> None:
-    here.consumer("twenty")
+    here.consumer("benchmarks.apps.twenty")
     broker = connect(here.url, management=node.management_url)
     # Until the management API has a first sample of a queue, which gives it ``in_hand``, it is asked by AMQP.
     until(lambda: all(_is_sampled(its) for its in _figures(broker)), 60, pause=1)

@@ -21,13 +21,13 @@ import psycopg
 
 from benchmarks.apps.drain import singles
 from benchmarks.apps.flows import STEPS
-from benchmarks.processes import cpu, pss
-from benchmarks.result import Result
-from benchmarks.scene import Scene, executors_of, scene, until
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures, Medians, Rounds, rounds
 from postroom import queue_json_publish, queue_json_publish_many
 from testbed.postgres import Postgres
+from testbed.processes import cpu, pss
 from testbed.rabbit import kill_group
+from testbed.result import Result
+from testbed.scene import Scene, executors_of, scene, until
 from testbed.waiting import PATIENCE
 
 MOST_SECONDS = 260

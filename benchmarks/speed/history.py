@@ -23,8 +23,6 @@ from msgspec import structs
 
 from benchmarks.apps.detailed import detailed
 from benchmarks.apps.drain import singles
-from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, scene, until
 from benchmarks.speed import jobs
 from benchmarks.speed.bench import Bench, rounds
 from benchmarks.speed.jobs_bench import Project
@@ -35,6 +33,8 @@ from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore, store_of
 from testbed.rabbit import free_ports
+from testbed.result import Result, progress
+from testbed.scene import Scene, scene, until
 from testbed.waiting import PATIENCE
 
 DRAIN, DRAIN_ROUNDS = 100_000, 7
@@ -180,7 +180,7 @@ def _bound(result: Result, broker: str, short: bool) -> None:
     with scene(broker) as here, closing(Bench(here, 1)), closing(here.broker()) as its:
         store = HistoryStore(its, HistoryOptions(size=BOUND))
         for _ in range(2):
-            here.consumer("detailed", POSTROOM_HISTORY_SIZE=str(BOUND))
+            here.consumer("benchmarks.apps.detailed", POSTROOM_HISTORY_SIZE=str(BOUND))
         most = 0
 
         def is_drained() -> bool:

@@ -23,13 +23,13 @@ from typing import Any
 
 from msgspec import structs
 
-from benchmarks.processes import cpu, cpu_of_ended_children, pss, tree
-from benchmarks.result import Result
-from benchmarks.scene import scene, until
 from benchmarks.speed import jobs_async
 from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
 from benchmarks.speed.jobs_bench import Contender, Project, Site, SlowServer
 from testbed.postgres_proxy import PostgresProxy
+from testbed.processes import cpu, cpu_of_ended_children, pss, tree
+from testbed.result import Result
+from testbed.scene import scene, until
 from testbed.waiting import PATIENCE
 
 MOST_ROUNDS, BACKLOG_SECONDS = 60, 0.2

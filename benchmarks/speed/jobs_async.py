@@ -8,9 +8,9 @@ import time
 from contextlib import ExitStack, closing
 from functools import partial
 
-from benchmarks.result import Result
 from benchmarks.speed.bench import Figures, Rounds, rounds
 from benchmarks.speed.jobs_bench import Contender, Project
+from testbed.result import Result
 
 APP = "benchmarks.apps.async_orders"
 ROUNDS, SECONDS, BACKLOG_SECONDS = 30, 50, 0.3

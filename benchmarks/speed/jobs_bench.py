@@ -13,10 +13,10 @@ from typing import Any
 import psycopg
 from msgspec import Struct
 
-from benchmarks.scene import Scene, until
 from benchmarks.speed.bench import PEERS_PYTHON
 from testbed import rabbit
 from testbed.postgres import Postgres
+from testbed.scene import Scene, until
 from testbed.waiting import PATIENCE
 
 ROLE = "shop"

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.result import Result, progress
-from benchmarks.scene import ROOT, Scene, executors_of, scene, until
+from testbed.result import Result, progress
+from testbed.scene import ROOT, Scene, executors_of, scene, until
 from testbed.waiting import PATIENCE
 
 TRACED = f"{ROOT}/benchmarks/tracing:{ROOT}/src:{ROOT}"
@@ -47,7 +47,7 @@ def _publish(here: Scene) -> Calls:
 
 def _queues(here: Scene) -> Calls:
     """The command ``postroom queues``."""
-    words = ("-m", "postroom", "queues", "--app", "benchmarks.apps.empty")
+    words = ("-m", "postroom", "queues", "--app", "testbed.apps.empty")
     process = here.start(*words, PYTHONPATH=TRACED, TRACE="whole")
     if process.wait(PATIENCE) != 0:
         raise RuntimeError(here.log())
@@ -57,7 +57,7 @@ def _queues(here: Scene) -> Calls:
 def _consume(here: Scene) -> Calls:
     """From the broker to the worker and back, in consumer and executor, without what these do when nothing
     happens."""
-    consumer = here.consumer("empty", PYTHONPATH=TRACED)
+    consumer = here.consumer("testbed.apps.empty", PYTHONPATH=TRACED)
     broker = here.broker()
 
     def done() -> bool:
@@ -71,7 +71,7 @@ def _consume(here: Scene) -> Calls:
     idle = set(_traced(here, pids, lambda: time.sleep(6)))  # what is done every 5 s too
 
     def one_event() -> None:
-        here.start("-m", "postroom", "publish", "nothing", "{}", "--app", "benchmarks.apps.empty").wait(PATIENCE)
+        here.start("-m", "postroom", "publish", "nothing", "{}", "--app", "testbed.apps.empty").wait(PATIENCE)
         until(done, PATIENCE)
         time.sleep(0.1)
 

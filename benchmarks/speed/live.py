@@ -12,14 +12,14 @@ import time
 from collections.abc import Callable
 from urllib.request import urlopen
 
-from benchmarks.processes import pss
-from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, scene, until
-from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
 from postroom.base.wire.message import Message, new_id
 from postroom.live.send import EVENTS, TO
+from testbed.live_server import SECRET, start_server
+from testbed.processes import pss
 from testbed.rabbit import free_ports
+from testbed.result import Result, progress
+from testbed.scene import Scene, scene, until
 from testbed.waiting import PATIENCE
 
 SOME, MANY = 2000, 10_000  # clients
@@ -76,7 +76,7 @@ class Bench:
         """So many to each server."""
         self._clients = clients
         for name, port in self._ports.items():
-            self._crowds[name] = self._here.talk_to("-m", "benchmarks.crowd", str(port), SECRET, str(clients))
+            self._crowds[name] = self._here.talk_to("-m", "testbed.crowd", str(port), SECRET, str(clients))
         for name in self._crowds:
             self._answer(name)
         progress(f"{clients} clients are connected to each server")

@@ -16,15 +16,15 @@ from collections.abc import Callable
 from http.client import HTTPConnection
 from pathlib import Path
 
-from benchmarks.processes import pss
-from benchmarks.result import Result, progress
-from benchmarks.scene import ROOT, Scene, scene, until
-from benchmarks.soaks.live_resume import SECRET, start_server
 from benchmarks.speed.bench import PEERS_PYTHON
 from postroom import configure
 from postroom.base.wire.message import Message, new_id
 from postroom.live.send import EVENTS, TO
+from testbed.live_server import SECRET, start_server
+from testbed.processes import pss
 from testbed.rabbit import free_ports
+from testbed.result import Result, progress
+from testbed.scene import ROOT, Scene, scene, until
 from testbed.waiting import PATIENCE
 
 CLIENTS = 2000
@@ -84,7 +84,7 @@ def _measure(name: str, start: "Callable[[Scene, int], Started | None]", clients
         if not until(lambda: _listens(port), PATIENCE):
             raise RuntimeError(f"{name} does not start:\n{here.log()[-3000:]}")
         before = pss(server.pid)
-        crowd = here.talk_to("-m", "benchmarks.crowd", str(port), SECRET, str(clients), path, hello)
+        crowd = here.talk_to("-m", "testbed.crowd", str(port), SECRET, str(clients), path, hello)
         assert crowd.stdin is not None
         assert crowd.stdout is not None
         crowd.stdout.readline()

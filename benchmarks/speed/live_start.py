@@ -6,16 +6,16 @@ import time
 from urllib.error import URLError
 from urllib.request import Request, urlopen
 
-from benchmarks.result import Result, progress
-from benchmarks.scene import kill, scene, until
-from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.live.send import EVENTS, TO
 from postroom.live.token import issue
 from postroom.live.window import position_of
+from testbed.live_server import SECRET, start_server
 from testbed.rabbit import free_ports
+from testbed.result import Result, progress
+from testbed.scene import kill, scene, until
 from testbed.waiting import PATIENCE
 
 EVENT = b'{"type":"message","id":12345,"channel":3,"author":"Ada","text":"%s"}' % (b"x" * 100)

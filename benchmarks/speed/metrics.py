@@ -4,9 +4,9 @@ with metrics and without, in turns."""
 from statistics import median
 
 from benchmarks.apps.drain import singles
-from benchmarks.result import Result, progress
-from benchmarks.scene import scene
 from benchmarks.speed.bench import Bench, Figures
+from testbed.result import Result, progress
+from testbed.scene import scene
 
 ROUNDS = 9
 DRAIN = 100_000

@@ -16,11 +16,11 @@ from msgspec import Struct
 
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.till.queues import once_batches, once_singles, own_batches, own_singles
-from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, scene, until
 from postroom import Queue, configure, queue_json_publish_many
 from testbed.database import Database, sqlite_database
 from testbed.postgres import Postgres
+from testbed.result import Result, progress
+from testbed.scene import Scene, scene, until
 
 ROUNDS = 5
 PUBLISHES = 200

@@ -11,10 +11,10 @@ from functools import partial
 
 from benchmarks.apps.drain import batches, singles
 from benchmarks.peers.postgresql import PEERS
-from benchmarks.result import Result
-from benchmarks.scene import scene
 from benchmarks.speed.bench import Figures, Medians, rounds
 from benchmarks.speed.postgresql_bench import PostgreSQLBench
+from testbed.result import Result
+from testbed.scene import scene
 
 ROUNDS = 3
 MOST_SECONDS = 330

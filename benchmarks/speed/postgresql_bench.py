@@ -16,14 +16,14 @@ import psycopg
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.drain import singles
 from benchmarks.peers.postgresql import PEERS
-from benchmarks.result import progress
-from benchmarks.scene import Scene, until
 from benchmarks.speed.bench import MOST_DRAINED, PEERS_PYTHON, Bench, Figures, Start
 from postroom import Queue, queue_json_publish_many
 from postroom.base.wire.message import new_id
 from postroom.brokers.session import Delivery, Session
 from testbed.postgres import Postgres
 from testbed.rabbit import kill_group
+from testbed.result import progress
+from testbed.scene import Scene, until
 from testbed.waiting import PATIENCE
 
 PAGE = 500

@@ -11,10 +11,10 @@ from functools import partial
 
 from benchmarks.apps.drain import hundreds, singles, works
 from benchmarks.peers import WORKERS
-from benchmarks.result import Result, progress
-from benchmarks.scene import scene
 from benchmarks.speed.bench import Figures, Rounds, rounds
 from benchmarks.speed.rabbitmq_bench import RabbitMQBench
+from testbed.result import Result, progress
+from testbed.scene import scene
 
 ROUNDS = 3
 MOST_SECONDS = 330

@@ -4,11 +4,11 @@ import contextlib
 
 from benchmarks.apps.drain import singles
 from benchmarks.peers import ENVIRONMENT, WORKERS
-from benchmarks.scene import Scene
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures
 from benchmarks.speed.c_client import CClient
 from postroom.brokers.interface.inspection import MissingQueue
 from testbed.rabbit import kill_group
+from testbed.scene import Scene
 
 WORK_MICROSECONDS = 120
 

@@ -8,9 +8,9 @@ import os
 import subprocess
 from functools import partial
 
-from benchmarks.result import Result
-from benchmarks.scene import PRODUCT, ROOT, scene
 from benchmarks.speed.bench import Figures, rounds
+from testbed.result import Result
+from testbed.scene import PRODUCT, ROOT, scene
 from testbed.waiting import PATIENCE
 
 PATHS = ("blocking/read", "blocking/write", "async/read", "async/write")

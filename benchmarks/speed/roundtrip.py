@@ -14,13 +14,13 @@ from typing import Any
 
 from playwright.sync_api import Page, sync_playwright
 
-from benchmarks.chat import QUEUE, Chat
-from benchmarks.processes import cpu
-from benchmarks.result import Result, progress
-from benchmarks.scene import executors_of, scene
-from benchmarks.soaks.live_resume import position, serving
+from testbed.chat import QUEUE, Chat
 from testbed.live_client import LiveClient
+from testbed.live_server import position, serving
+from testbed.processes import cpu
 from testbed.rabbit import free_ports
+from testbed.result import Result, progress
+from testbed.scene import executors_of, scene
 from testbed.waiting import PATIENCE, STARTING
 
 EACH = 50  # messages of a person, which the live server accepts at once

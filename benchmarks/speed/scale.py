@@ -12,13 +12,13 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.apps.scale import marks
-from benchmarks.processes import cpu_of_ended_children, tree
-from benchmarks.result import Result
-from benchmarks.scene import Scene, scene, until
 from benchmarks.speed.bench import Figures, rounds
 from postroom import configure
 from postroom.core.runtime.runtime import broker as own_broker
 from testbed.postgres import Postgres
+from testbed.processes import cpu_of_ended_children, tree
+from testbed.result import Result
+from testbed.scene import Scene, scene, until
 from testbed.waiting import PATIENCE, STARTING, eventually
 
 ROWS = ("queues", "consumers")
@@ -94,7 +94,7 @@ class Jobs:
             marks[queue].enqueue_many([{"number": number} for number in range(queue, events, queues)])
 
     def consumer(self, queues: int) -> "subprocess.Popen[bytes]":
-        return self.here.consumer("scale", SCALE_QUEUES=str(queues))
+        return self.here.consumer("benchmarks.apps.scale", SCALE_QUEUES=str(queues))
 
     def wait(self, events: int) -> list[float]:
         """Waits until the jobs with numbers below ``events`` have run. Returns their times, and clears them."""

@@ -15,9 +15,9 @@ import msgspec
 
 from benchmarks.apps import drain
 from benchmarks.apps.count import visit
-from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, scene, until
 from postroom import configure, queue_json_publish, queue_json_publish_many
+from testbed.result import Result, progress
+from testbed.scene import Scene, scene, until
 
 ROUNDS = 3
 ONE_BY_ONE = 1500

@@ -5,9 +5,9 @@ import subprocess
 import sys
 import time
 
-from benchmarks.processes import cpu, pss
-from benchmarks.result import Result, progress
-from benchmarks.scene import executors_of, scene, until
+from testbed.processes import cpu, pss
+from testbed.result import Result, progress
+from testbed.scene import executors_of, scene, until
 
 ROUNDS = 15
 IMPORT_MSGSPEC = ["-c", "import msgspec"]
@@ -45,7 +45,7 @@ def _idle() -> tuple[float, float, float]:
     """The proportional set sizes of an idle consumer and its executor, in MB, and the share of a core in percent
     that both use together in 10 s."""
     with scene("sqlite") as here:
-        process = here.consumer("empty")
+        process = here.consumer("testbed.apps.empty")
         if not until(lambda: "consuming" in here.log() and bool(executors_of(process.pid)), 20):
             raise RuntimeError(here.log())
         executor = executors_of(process.pid)[0]

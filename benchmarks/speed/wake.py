@@ -8,9 +8,9 @@ import statistics
 import time
 
 from benchmarks.apps.wake import wake
-from benchmarks.result import Result
-from benchmarks.scene import executors_of, scene, until
 from postroom import configure, queue_json_publish
+from testbed.result import Result
+from testbed.scene import executors_of, scene, until
 
 
 def run(short: bool = False) -> Result:
@@ -19,7 +19,7 @@ def run(short: bool = False) -> Result:
     events = 200 if short else 1000
     with scene("sqlite") as here:
         configure(broker=here.url)
-        consumer = here.consumer("wake")
+        consumer = here.consumer("benchmarks.apps.wake")
         until(lambda: bool(executors_of(consumer.pid)), 20)
         queue_json_publish(wake, {"sent": time.monotonic()})
         until(lambda: len(here.effects("waits")) == 1, 20)

@@ -15,6 +15,8 @@ from .acts import note
 
 HOW = ("subprocess", "shell", "asyncio", "os.fork", "fork", "spawn", "forkserver")
 LINES = ("SigBlk", "SigIgn", "SigCgt", "Umask")
+RESERVED = 0b11 << 31
+"""The signals 32 and 33, which glibc uses for threads and no program can change."""
 
 
 def state() -> dict[str, str]:
@@ -23,11 +25,10 @@ def state() -> dict[str, str]:
 
 
 def state_in(status: str) -> dict[str, str]:
-    return {
-        name: value.strip()
-        for name, _, value in (line.partition(":") for line in status.splitlines())
-        if name in LINES
-    }
+    fields = (line.partition(":") for line in status.splitlines())
+    found = {name: value.strip() for name, _, value in fields if name in LINES}
+    masks = {name: hex(int(mask, 16) & ~RESERVED) for name, mask in found.items() if name.startswith("Sig")}
+    return found | masks
 
 
 def send(pipe: Connection) -> None:

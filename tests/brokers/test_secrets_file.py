@@ -89,6 +89,7 @@ def logs_in(tmp_path, url, name, value):
     return True
 
 
+@pytest.mark.medium
 @pytest.mark.postgres
 def test_postgresql_decides_whether_quotes_belong_to_the_password(tmp_path):
     with Postgres() as server:
@@ -102,6 +103,7 @@ def test_postgresql_decides_whether_quotes_belong_to_the_password(tmp_path):
         assert logs_in(tmp_path, url, NAME, '"a" # b')
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_rabbitmq_decides_whether_a_comment_belongs_to_the_password(tmp_path, rabbit_node):
     rabbit_node.add_user("commenting", "a # b")

@@ -11,6 +11,7 @@ from testbed.waiting import PATIENCE
 from .without_redis import BROKERS, Site
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_states_and_results(site: Site) -> None:
     site.write("""
@@ -64,6 +65,7 @@ def test_only_a_success_is_final_until_it_expires(site: Site) -> None:
     """)
 
 
+@pytest.mark.medium
 def test_workers_delete_expired_results(site: Site) -> None:
     site.write()
     site.client("""
@@ -97,12 +99,14 @@ def test_get_polls_quickly_at_first_and_times_out(site: Site) -> None:
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("site", ["rabbitmq"], indirect=True)
 class TestOnRabbitMQ:
+    @pytest.mark.medium
     def test_a_chord_in_each_database(self, site: Site, database: Database) -> None:
         site.environment["APPLICATION_DATABASE"] = database.url
         site.write()
         site.consume()
         assert site.client("print(chord([same.s(1), same.s(2)], same.s())().get(PATIENCE))") == "[1, 2]"
 
+    @pytest.mark.medium
     def test_without_a_database_the_error_says_what_to_do(self, site: Site) -> None:
         del site.environment["APPLICATION_DATABASE"]
         site.write()

@@ -17,6 +17,7 @@ TICKS = """
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_entries_run_once_with_their_options(site: Site) -> None:
     site.write(f"""{TICKS}
@@ -59,6 +60,7 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
     assert json.loads(found) == ["2027-08-12 19:30:00+00:00", "2028-10-12 19:30:00+00:00"]
 
 
+@pytest.mark.medium
 def test_a_beat_that_still_runs_adds_only_what_postroom_cannot_run(site: Site) -> None:
     site.write(f"""{TICKS}
     from celery.schedules import schedule
@@ -81,6 +83,7 @@ def test_a_beat_that_still_runs_adds_only_what_postroom_cannot_run(site: Site) -
     assert "Postroom runs the entry 'plain' of beat_schedule itself" in log
 
 
+@pytest.mark.medium
 def test_an_entry_that_nobody_can_run_is_a_problem(site: Site) -> None:
     site.write(f"""{TICKS}
     app.conf.beat_schedule = {{"nightly": {{"task": "tasks.tick", "schedule": "every night"}}}}
@@ -89,6 +92,7 @@ def test_an_entry_that_nobody_can_run_is_a_problem(site: Site) -> None:
     assert "schedule celery-beat.nightly: it ('every night') cannot publish its events" in site.command("doctor")
 
 
+@pytest.mark.medium
 def test_doctor_says_that_beat_must_stay_for_a_scheduler_that_stores_its_own_entries(site: Site) -> None:
     site.write(f"""{TICKS}
     app.conf.beat_scheduler = "celery.beat:Scheduler"
@@ -97,6 +101,7 @@ def test_doctor_says_that_beat_must_stay_for_a_scheduler_that_stores_its_own_ent
     assert "keep beat running" in site.command("doctor")
 
 
+@pytest.mark.medium
 def test_all_entries_are_left_to_a_scheduler_of_the_projects_own(site: Site) -> None:
     site.write(f"""{TICKS}
     app.conf.beat_scheduler = "celery.beat:Scheduler"
@@ -132,6 +137,7 @@ def test_the_cleanup_is_scheduled_for_a_backend_that_needs_it(site: Site, settin
     assert not (site.folder / "results.db").exists()
 
 
+@pytest.mark.medium
 def test_results_are_deleted_only_once_the_project_asks_for_it(site: Site) -> None:
     project = 'app = Celery("tasks", broker="postroom://", backend="db+sqlite:///results.db")\n'
     site.write(project)
@@ -145,6 +151,7 @@ def test_results_are_deleted_only_once_the_project_asks_for_it(site: Site) -> No
     eventually(lambda: site.client("print(app.AsyncResult('old').state)") == "PENDING")
 
 
+@pytest.mark.medium
 def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) -> None:
     site.write("""
         import sentry_sdk

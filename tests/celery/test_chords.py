@@ -7,6 +7,7 @@ from testbed.waiting import eventually
 from .without_redis import BROKERS, Site
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_header_tasks_that_end_together_and_arrive_twice(site: Site) -> None:
     site.write()
@@ -25,6 +26,7 @@ def test_header_tasks_that_end_together_and_arrive_twice(site: Site) -> None:
     assert site.notes() == [str(list(range(30)))]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("acks_late", [False, True])
 @pytest.mark.parametrize("moment", ["before_task_publish", "after_task_publish"])
 def test_a_worker_is_killed_while_it_publishes_the_body(site: Site, moment: str, acks_late: bool) -> None:
@@ -43,6 +45,7 @@ def test_a_worker_is_killed_while_it_publishes_the_body(site: Site, moment: str,
     assert site.notes() == ["[1, 2]"]
 
 
+@pytest.mark.medium
 def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -> None:
     site.write("""
         @app.task
@@ -64,6 +67,7 @@ def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -
     eventually(lambda: site.notes() == ["errback", "[1, 2]"], said)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_a_chord_fails_if_a_task_of_its_header_is_revoked(site: Site) -> None:
     site.write()
@@ -79,6 +83,7 @@ def test_a_chord_fails_if_a_task_of_its_header_is_revoked(site: Site) -> None:
     site.wait_until_empty()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("first", "values"), [("same.s(1)", "[1, 2]"), ("same.s(1) | group(same.s(), same.si(3))", "[[1, 3], 2]")]
 )
@@ -100,6 +105,7 @@ def test_a_failed_chord_continues_after_its_results_have_expired(site: Site, fir
     eventually(lambda: site.notes() == ["errback", values], said)
 
 
+@pytest.mark.medium
 def test_nested_groups_and_added_tasks(site: Site) -> None:
     site.write("""
         @app.task(bind=True)

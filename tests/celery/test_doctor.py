@@ -57,6 +57,7 @@ def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
     assert "process_queue -Q first-named-here" in caller.log(doctor)
 
 
+@pytest.mark.medium
 def test_the_length_from_a_channels_client_is_not_reported(caller):
     code = """
 from celery import Celery
@@ -76,6 +77,7 @@ def length():
     assert "from Redis" not in caller.log(doctor)
 
 
+@pytest.mark.medium
 def test_what_cannot_work_is_reported(caller):
     (caller.folder / "troubled.py").write_text(TROUBLED)
     environment = {"POSTROOM_CELERY": "troubled:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
@@ -121,6 +123,7 @@ def test_a_harmless_setting_is_a_warning_under_each_of_its_names(namespace, name
     assert "secret" not in line
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "celery.concurrency.solo:TaskPool", TaskPool])
 def test_defaults_and_what_is_honoured_are_not_reported(pool):
     app = application(worker_pool=pool, worker_prefetch_multiplier=4, worker_log_color=False, task_acks_late=True)
@@ -154,6 +157,7 @@ def test_only_the_projects_own_receivers_are_reported(monkeypatch, options):
     assert "the signal beat_embedded_init" in line
 
 
+@pytest.mark.medium
 def test_what_a_newer_celery_adds_is_reported_as_not_known_once_it_is_used(monkeypatch):
     monkeypatch.setitem(DEFAULTS, "worker_novelty", 1)
     monkeypatch.setattr(Task, "novelty", 1, raising=False)

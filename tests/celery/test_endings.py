@@ -7,13 +7,14 @@ import pytest
 from celery import chord
 
 from postroom.base.wire import headers as h
-from testbed.simulation.broker import SimulatedSession
+from soaks.simulator.broker import SimulatedSession
 from testbed.waiting import PATIENCE
 from tests.celery.shop import IMPATIENT, Shop
 from tests.celery.simulated_tasks import QUEUE, Tasks
 from tests.project import Project
 
 
+@pytest.mark.medium
 def test_a_task_that_kills_its_process_runs_again_only_if_it_may(project: Project) -> None:
     shop = Shop(
         project,
@@ -60,6 +61,7 @@ def slow(number):
 """
 
 
+@pytest.mark.medium
 def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: Project) -> None:
     shop = Shop(project, BLOCKING)
     shop.python("""
@@ -83,6 +85,7 @@ def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: P
     assert sorted(shop.records("slow")) == [[number] for number in range(16)]
 
 
+@pytest.mark.medium
 def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project) -> None:
     shop = Shop(project, BLOCKING)
     shop.python("""
@@ -235,6 +238,7 @@ def test_a_task_that_no_consumer_has_known_for_a_day_fails(simulated, monkeypatc
     assert tasks.story("a") == ["NotRegistered", "errback"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stop", ["time limit", "terminate"])
 @pytest.mark.parametrize("act", ["loop", "deaf"])
 def test_a_task_survives_when_its_neighbour_on_another_thread_is_stopped(simulated, act, stop) -> None:

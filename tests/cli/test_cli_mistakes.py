@@ -48,6 +48,7 @@ def test_one_line(local: Project, words: list[str], status: int, says: str) -> N
         assert result.err.count("\n") == 1
 
 
+@pytest.mark.medium
 def test_a_broker_that_is_away_is_one_line(local: Project) -> None:
     result = local.command(
         "publish", local.invites, '{"email": "x", "team": 7}', "--broker", "amqp://guest@127.0.0.1:1/"
@@ -57,6 +58,7 @@ def test_a_broker_that_is_away_is_one_line(local: Project) -> None:
     assert result.err.count("\n") == 1, result.err
 
 
+@pytest.mark.medium
 def test_a_low_limit_on_open_files_is_one_line(local: Project) -> None:
     command = f"ulimit -n 14; exec {sys.executable} -m postroom process_queue --all"
     done = subprocess.run(
@@ -92,6 +94,7 @@ def test_a_new_file_that_nobody_has_named_is_named(local: Project) -> None:
     assert local.ok("publish", local.idle, "1")
 
 
+@pytest.mark.medium
 def test_a_reader_who_has_seen_enough_is_no_error(local: Project) -> None:
     local.ok("publish", local.invites, stdin='{"email":"x","team":1}\n' * 3000)
     command = f"{sys.executable} -m postroom peek {local.invites} -n 3000 --json | head -1"
@@ -102,6 +105,7 @@ def test_a_reader_who_has_seen_enough_is_no_error(local: Project) -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no disk that is always full")
 def test_output_that_cannot_be_written_is_one_line(local: Project) -> None:
     command = f"{sys.executable} -m postroom queues > /dev/full"
@@ -111,6 +115,7 @@ def test_output_that_cannot_be_written_is_one_line(local: Project) -> None:
     assert (done.returncode, done.stderr) == (1, "postroom: the output cannot be written: No space left on device\n")
 
 
+@pytest.mark.medium
 def test_closed_streams_are_no_error(local: Project) -> None:
     """Some programs start others without them."""
     command = f"exec {sys.executable} -m postroom process_queue --all <&- >&- 2>&-"
@@ -120,6 +125,7 @@ def test_closed_streams_are_no_error(local: Project) -> None:
     assert consumer.returncode == 0
 
 
+@pytest.mark.medium
 def test_a_broker_that_says_nothing_is_one_line(local: Project) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         local.environment["POSTROOM_BROKER"] = f"amqp://guest@127.0.0.1:{silent.getsockname()[1]}/"

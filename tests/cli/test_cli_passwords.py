@@ -97,6 +97,7 @@ def run_all(folder: Path, runs: list[object]) -> str:
     return done.stdout
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "kind", ["environment", "mistyped", "no host", "flag", "management", "no slashes", "postgresql"]
 )
@@ -156,6 +157,7 @@ def test_a_url_is_taken_apart_at_its_last_at_sign() -> None:
         split("amqp://mq1/team@home")
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_such_passwords_log_in_as_they_are(rabbit_node: RabbitNode) -> None:
     place = rabbit_node.url.rpartition("@")[2]

@@ -81,6 +81,7 @@ def page(browser: Browser, dashboard: Dashboard) -> Iterator[Page]:
     context.close()
 
 
+@pytest.mark.medium
 def test_only_the_token_opens_it(dashboard: Dashboard) -> None:
     for address in ("", "dead/", "?token=", "?token=wrong", "?token=%C3%A9"):
         with pytest.raises(urllib.error.HTTPError, match="403"):
@@ -89,6 +90,7 @@ def test_only_the_token_opens_it(dashboard: Dashboard) -> None:
         urllib.request.urlopen(dashboard.url + "dead/other/1/", b"drop=all", timeout=PATIENCE)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [APP, ()], ids=["of an application", "of a broker"])
 def test_its_commands_can_be_pasted(stage: Stage, flags: tuple[str, ...]) -> None:
     opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())

@@ -24,6 +24,7 @@ def postroom(
     return subprocess.run(command, cwd=folder, env=env, input=stdin, stdout=stdout, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.medium
 def test_a_dash_publishes_the_lines_of_standard_input(tmp_path: Path) -> None:
     published = postroom(tmp_path, "publish receipts -", '{"n": 1}\n{"n": 2}\n')
     assert published.returncode == 0, published.stderr
@@ -31,6 +32,7 @@ def test_a_dash_publishes_the_lines_of_standard_input(tmp_path: Path) -> None:
     assert [json.loads(line)["payload"] for line in lines] == [{"n": 1}, {"n": 2}]
 
 
+@pytest.mark.medium
 def test_the_result_of_a_check_passes_through_a_pipe(tmp_path: Path) -> None:
     postroom(tmp_path, "publish receipts {}")
     written = postroom(tmp_path, "check consumers receipts --cron -")

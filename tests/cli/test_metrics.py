@@ -47,6 +47,7 @@ def accepted(text: str) -> None:
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
+@pytest.mark.medium
 def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
     stage.broker.declare("plain")
     assert command(stage, "running", "plain") == "no consumer runs: postroom process_queue --all starts one\n"
@@ -57,6 +58,7 @@ def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
     assert command(stage, "running", "plain", err=says) == ""
 
 
+@pytest.mark.medium
 def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
     (event,) = stage.publish("unhurried", {"do": "gate"})
     stage.consumer("--queue", "unhurried")
@@ -70,6 +72,7 @@ def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
     assert command(stage, "stop", "unhurried", event, err=why, status=1) == ""
 
 
+@pytest.mark.medium
 def test_the_numbers_and_what_runs(stage: Stage) -> None:
     stage.publish("plain", {"n": 1}, {"n": 2})
     stage.publish("other", {"do": "bury"})
@@ -115,7 +118,7 @@ def test_the_name_of_a_queue_cannot_break_the_format() -> None:
     accepted(text)
 
 
-@pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is not installed: apt install prometheus")
+@pytest.mark.usefixtures("prometheus_installed")
 def test_prometheus_has_the_numbers_of_queues(stage: Stage) -> None:
     """Of all consumers, by one target."""
     consumers = [stage.consumer("--queue", "plain", "--queue", "other") for _ in range(2)]

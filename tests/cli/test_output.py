@@ -23,6 +23,7 @@ from tests.project import Project
 NASTY = "a\x1b]0;owned\x07\x9b2J\u202eb\r\nc"
 
 
+@pytest.mark.medium
 def test_peek_and_dead_show_escape(local: Project) -> None:
     local.ok("publish", local.invites, json.dumps({"email": NASTY, "team": 13}), "--event-id", "mine")
     for shown in (local.on_terminal("peek", local.invites), local.on_terminal("peek", local.invites, "--json")):
@@ -53,6 +54,7 @@ def work(event):
 """
 
 
+@pytest.mark.medium
 def test_no_text_forges_a_record_or_reaches_the_terminal_through_any_command(local: Project) -> None:
     with (local.folder / "shop" / "workers.py").open("a") as file:
         file.write(QUOTING)

@@ -12,6 +12,7 @@ GOOD = '{"email":"ada@example.com","team":7}\n'
 BAD = '{"email":"ada@example.com","team":13}\n'
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [(), ("--in-process",)])
 def test_it_consumes_until_sigterm(project: Project, options: tuple[str, ...]) -> None:
     project.ok("publish", project.invites, stdin=GOOD * 20 + BAD)
@@ -23,6 +24,7 @@ def test_it_consumes_until_sigterm(project: Project, options: tuple[str, ...]) -
     assert ended.out == ""  # a line an event is for terminals
 
 
+@pytest.mark.medium
 def test_a_buried_event_is_a_line_on_stderr(local: Project) -> None:
     event_id = local.ok("publish", local.invites, '{"email":"x","team":13}').strip()
     ended = local.consume_until(lambda: local.look(local.invites).dead == 1)
@@ -45,6 +47,7 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
     assert err.count(f"no worker here for {local.idle}: workers are found in the jobs.py") == 1
 
 
+@pytest.mark.medium
 def test_mistakes(local: Project) -> None:
     unknown = local.command("process_queue", "--queue", local.invites[:-1])
     assert unknown.status == 1
@@ -73,6 +76,7 @@ def test_mistakes(local: Project) -> None:
     assert nameless.err == "postroom: which application? Name its module with --app MODULE or POSTROOM_APP\n"
 
 
+@pytest.mark.medium
 def test_the_consumer_does_not_take_the_file_of_the_bound_database(local: Project) -> None:
     file = local.folder / "empty.db"
     (local.folder / "shop" / "__init__.py").write_text(

@@ -18,6 +18,7 @@ TEAM_7 = '{"email":"ada@example.com","team":7}'
 TEAM_13 = '{"email":"ada@example.com","team":13}'
 
 
+@pytest.mark.medium
 def test_publish_peek_and_queues_tell_the_same(project: Project) -> None:
     event_id = project.ok("publish", project.invites, TEAM_7).strip()
     assert re.fullmatch("[0-9A-Z]{26}", event_id)
@@ -45,6 +46,7 @@ def test_publish_streams_lines_and_stops_at_a_bad_one(project: Project) -> None:
     assert project.figures(project.invites)["ready"] == 2502
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\r\n"), ("utf-16", "\r")])
 def test_publish_reads_files_as_other_programs_save_them(local: Project, encoding: str, end: str) -> None:
     """And what is printed is JSON, also if the output has few characters."""
@@ -68,6 +70,7 @@ def test_publish_says_that_each_line_is_one_event(local: Project, value: object,
         assert re.search(r"line 1: .*; each line is one event .* 0 events published", published.err)
 
 
+@pytest.mark.medium
 def test_queues_are_watched_until_the_user_stops_it(local: Project) -> None:
     local.ok("publish", local.invites, TEAM_7)
     watching = local.start("queues", local.invites, "--watch", "--json")
@@ -83,6 +86,7 @@ def test_publish_takes_an_id_and_a_delay(local: Project) -> None:
     assert local.figures(local.invites)["delayed"] == 1
 
 
+@pytest.mark.medium
 def test_delayed_events_are_taken_back_by_the_beginning_of_their_ids(local: Project) -> None:
     for event in ("report-7", "report-8", "report"):
         local.ok("publish", local.invites, "--event-id", event, "--delay", "60", TEAM_7)
@@ -95,6 +99,7 @@ def test_delayed_events_are_taken_back_by_the_beginning_of_their_ids(local: Proj
     assert "has run, is running, or does not exist" in local.command("cancel", local.invites, "rep").err
 
 
+@pytest.mark.medium
 def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     local.retry_after_an_hour()
     local.ok("publish", local.invites, "--event-id", "planned", "--delay", "3600", TEAM_7)
@@ -133,6 +138,7 @@ def test_the_retry_of_a_celery_task_runs_now_but_a_countdown_stays(local: Projec
     assert local.look(local.invites).ready == 2
 
 
+@pytest.mark.medium
 def test_purge_says_how_many(project: Project) -> None:
     project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
     refused = project.command("purge_queue", project.invites)
@@ -148,6 +154,7 @@ def test_purge_says_how_many(project: Project) -> None:
     assert own_events(told) == f"0 events of {project.invites} deleted\n"
 
 
+@pytest.mark.medium
 def test_purge_all(project: Project) -> None:
     project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
     for words in ((), ("--all", project.invites)):
@@ -175,6 +182,7 @@ def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None
         assert "delayed events of all queues together: " in project.ok("queues", project.invites)
 
 
+@pytest.mark.medium
 def test_the_dead_are_listed_shown_requeued_and_dropped(project: Project) -> None:
     project.bury(13, 13, 14)
     queue = project.invites
@@ -201,6 +209,7 @@ def test_the_dead_are_listed_shown_requeued_and_dropped(project: Project) -> Non
     assert "no dead letters" in project.ok("dead", "list", queue)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_dead_letters_of_all_queues_are_grouped_by_error(
     local: Project, kind: str, request: pytest.FixtureRequest
@@ -222,6 +231,7 @@ def test_dead_letters_of_all_queues_are_grouped_by_error(
     assert "which queue?" in local.command("dead", "show").err
 
 
+@pytest.mark.medium
 def test_all_dead_letters_about_a_person_are_found_and_dropped(local: Project) -> None:
     broker = connect(local.broker)
     for queue in (local.invites, local.idle):
@@ -239,6 +249,7 @@ def test_all_dead_letters_about_a_person_are_found_and_dropped(local: Project) -
     assert [local.figures(queue)["dead"] for queue in (local.invites, local.idle)] == [1, 1]
 
 
+@pytest.mark.medium
 def test_an_id_may_be_shortened_while_it_is_unique(local: Project) -> None:
     local.bury(13, 13)
     first, second = (
@@ -253,6 +264,7 @@ def test_an_id_may_be_shortened_while_it_is_unique(local: Project) -> None:
     assert local.ok("dead", "drop", local.invites, unique) == f"1 dead letter of {local.invites} dropped\n"
 
 
+@pytest.mark.medium
 def test_pause_and_resume(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     assert f"postroom resume {project.invites}" in project.ok("pause", project.invites)
@@ -263,6 +275,7 @@ def test_pause_and_resume(project: Project) -> None:
     assert not project.figures(project.invites)["paused"]
 
 
+@pytest.mark.medium
 def test_queues_without_an_application(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     del project.environment["POSTROOM_APP"]

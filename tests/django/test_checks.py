@@ -80,6 +80,7 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> Site:
     return Site(tmp_path_factory.mktemp("broken"), BROKEN, PROJECT_URLS="site_urls", PROJECT_ROUTERS="site_router")
 
 
+@pytest.mark.medium
 def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> None:
     status, told = broken.python("-m", "django", "check")
     assert status == 1
@@ -113,12 +114,14 @@ def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> N
     assert "Traceback" not in told
 
 
+@pytest.mark.medium
 def test_no_web_server_starts(broken: Site) -> None:
     status, told = broken.python("-c", "from conf.wsgi import application")
     assert status == 1
     assert "DeclarationError: queue 'orders' is declared twice" in told
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "words",
     [
@@ -159,6 +162,7 @@ FORGOTTEN = {
 }
 
 
+@pytest.mark.medium
 def test_settings_that_have_no_effect(tmp_path: Path) -> None:
     site = Site(tmp_path, FORGOTTEN)
     status, told = site.python("-m", "django", "check", "--settings=site_forgetful")
@@ -171,6 +175,7 @@ def test_settings_that_have_no_effect(tmp_path: Path) -> None:
     assert "(postroom." not in site.python("-m", "django", "check", "--settings=site_complete")[1]
 
 
+@pytest.mark.medium
 def test_postroom_itself_is_no_app(tmp_path: Path) -> None:
     site = Site(tmp_path, {"site_short.py": "from conf.settings import *\nINSTALLED_APPS = ['postroom']\n"})
     status, told = site.python("-m", "django", "process_queue", "--all", "--settings=site_short")
@@ -195,6 +200,7 @@ call_command("migrate", skip_checks=False, verbosity=0)
 """
 
 
+@pytest.mark.medium
 def test_a_database_without_tables_and_one_without_a_relay(database: Database, tmp_path: Path) -> None:
     site = Site(tmp_path, {}, PROJECT_DATABASES=json.dumps({"default": database.django}))
     status, told = site.python("-c", LOOKING)
@@ -209,6 +215,7 @@ def test_a_database_without_tables_and_one_without_a_relay(database: Database, t
     assert ("W004" in told) == (database.kind == "sqlite")
 
 
+@pytest.mark.medium
 def test_an_app_of_ours_that_was_added_without_its_migration(tmp_path: Path) -> None:
     site = Site(tmp_path, {}, PROJECT_APPS="postroom.django.schedules")
     assert site.python("-m", "django", "migrate", "postroom", "-v0")[0] == 0
@@ -216,6 +223,7 @@ def test_an_app_of_ours_that_was_added_without_its_migration(tmp_path: Path) -> 
     assert "(postroom.W002) Database 'default' has no postroom_schedule: what needs them fails." in told
 
 
+@pytest.mark.medium
 def test_migrate_does_not_say_that_it_should_be_run(tmp_path: Path) -> None:
     status, told = Site(tmp_path, {}).python("-m", "django", "migrate", "-v0")
     assert (status, told) == (0, "")
@@ -254,6 +262,7 @@ SCATTERED = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", ["site_urls", "postroom.django.project"])
 def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first: str) -> None:
     """Django runs its checks in any order, so the URLs may be imported before the workers or after them."""
@@ -268,6 +277,7 @@ def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first: str) -> 
     assert "or add `import store.views` to a workers.py" in told
 
 
+@pytest.mark.medium
 def test_a_factory_that_is_not_discovered_is_named(tmp_path: Path) -> None:
     files = {
         "store/__init__.py": "",

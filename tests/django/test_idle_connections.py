@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from testbed import pgbouncer
 from testbed.database import Database
 from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
@@ -114,7 +113,7 @@ def sleep(number: int) -> None:
         eventually(lambda: postgres_server.value("SELECT last_value FROM sleeps", name) >= 2)
 
 
-@pytest.mark.skipif(not pgbouncer.installed(), reason="PgBouncer is not installed")
+@pytest.mark.usefixtures("pgbouncer_installed")
 def test_behind_pgbouncer_a_session_is_not_reset(
     tmp_path: Path, database: Database, postgres_server: Postgres
 ) -> None:
@@ -131,7 +130,7 @@ for _ in range(3):
         assert run(site, script) == ["7s"] * 3
 
 
-@pytest.mark.skipif(not pgbouncer.installed(), reason="PgBouncer is not installed")
+@pytest.mark.usefixtures("pgbouncer_installed")
 def test_pgbouncer_in_session_mode_gets_its_session_back(
     tmp_path: Path, database: Database, postgres_server: Postgres
 ) -> None:

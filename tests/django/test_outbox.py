@@ -75,6 +75,7 @@ def shop(tmp_path: Path, database: Database, migrated_file: Path) -> Iterator[Sh
     its.broker.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "database",
     [
@@ -151,6 +152,7 @@ invite("6@x")
     assert shop.invited() == [f"{number}@x" for number in range(1, 7)]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_waiting_for_what_was_committed_is_part_of_the_time_for_a_publish(shop: Shop) -> None:
     most = shop.runs(
@@ -216,6 +218,7 @@ with transaction.atomic():
     assert shop.invited() == [f"{number}@x" for number in range(5)]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_a_process_that_ends_leaves_the_rest_to_a_relay(shop: Shop) -> None:
     shop.runs("with transaction.atomic():\n    invite('a@x')", **AWAY)
@@ -223,6 +226,7 @@ def test_a_process_that_ends_leaves_the_rest_to_a_relay(shop: Shop) -> None:
     shop.relays_until(1)
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 @on_sqlite
 @pytest.mark.parametrize("before", ["", "invite('a@x', outbox=False)\n"], ids=["not connected yet", "connected"])
@@ -234,6 +238,7 @@ def test_a_process_that_ends_at_once_has_still_published_to_rabbitmq(
         assert connection.execute("SELECT COUNT(*) FROM postroom_outbox").fetchone() == (0,)
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_forks_while_the_courier_is_at_work(shop: Shop) -> None:
     """Its thread uses SQLite, whose mutexes a child would inherit as they just are: locked for good."""
@@ -256,6 +261,7 @@ for number in range(40):
     assert shop.invited() == [f"{number}@x" for number in range(40)]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_a_fork_right_after_the_first_commit_inherits_no_database(shop: Shop) -> None:
     """As in a server that publishes before it forks its workers. A child with an open connection of its parent's can
@@ -283,6 +289,7 @@ for each in delays:
     )
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_forks_threads_and_transactions_by_hand(shop: Shop) -> None:
     shop.runs(
@@ -321,6 +328,7 @@ transaction.commit()
     assert shop.invited()[-1] == "hand@x"
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_a_database_that_was_not_migrated(tmp_path: Path, database: Database) -> None:
     shop = Shop(tmp_path, database)
@@ -381,6 +389,7 @@ print(cancel_event("invites", event))
     assert json.loads(left.body)["email"] == "kept"
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_without_a_broker_nothing_overtakes_what_was_committed(shop: Shop) -> None:
     said = shop.runs(
@@ -403,6 +412,7 @@ for act in lambda: invite("second"), lambda: cancel_event("invites", event):
     assert "cannot be cancelled now" in cancelled
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_a_database_whose_log_other_containers_do_not_see(journal: str, tmp_path: Path) -> None:
     """With the file alone mounted, what it commits would be lost with the container."""

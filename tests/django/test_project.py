@@ -89,12 +89,14 @@ def migrated(site: Site, migrated_file: Path) -> Site:
     return site
 
 
+@pytest.mark.medium
 def test_a_test_that_runs_alone_finds_workers_in_a_package(site: Site) -> None:
     which = "checks/check_fixture.py::test_the_transaction_counts_as_committed"
     ended = site.python("-m", "pytest", *pytest_options(GUESTS), which)
     assert ended.returncode == 0, ended.stdout
 
 
+@pytest.mark.medium
 def test_its_tests_by_djangos_runner(site: Site) -> None:
     ended = site.python("manage.py", "test", "-p", "check_testcase.py")
     assert ended.returncode == 0, ended.stderr
@@ -146,6 +148,7 @@ def test_an_app_can_override_process_queue(site: Site) -> None:
     assert ended.stdout == "its own\n", ended.stderr
 
 
+@pytest.mark.medium
 def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> None:
     commands = site.data / "own" / "management" / "commands"
     commands.mkdir(parents=True)
@@ -179,6 +182,7 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
     assert ended.stdout == "0 events of a deleted\n0 events of b deleted\n", ended.stderr
 
 
+@pytest.mark.medium
 def test_commands_are_named_as_they_are_typed_here(migrated: Site) -> None:
     """``postroom`` itself would not know of the project."""
     manage = str(PROJECT / "manage.py")
@@ -189,6 +193,7 @@ def test_commands_are_named_as_they_are_typed_here(migrated: Site) -> None:
     assert "Somebody paused the queue" in migrated.manage("postroom", "help", "paused")
 
 
+@pytest.mark.medium
 def test_postroom_without_manage_does_not_use_another_broker(site: Site) -> None:
     """The default one, to which a file may still belong that the project has left."""
     project = site.data / "project"
@@ -248,6 +253,7 @@ def write(event: int) -> None:
 """
 
 
+@pytest.mark.medium
 def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
     """It is a module of a package here, and takes an argument away. The current folder is not the project's."""
     files = {
@@ -305,6 +311,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.medium
 def test_a_project_in_one_file(site: Site) -> None:
     """``postroom run`` asks it what to run, and runs it."""
     (site.data / "one.py").write_text(ONE_FILE)
@@ -321,6 +328,7 @@ def test_process_queue_in_process(migrated: Site) -> None:
         eventually(lambda: migrated.guests() == [("a@x", True)])
 
 
+@pytest.mark.medium
 def test_publishing_from_gunicorns_forked_workers(migrated: Site) -> None:
     (port,) = free_ports(1)
     gunicorn = [sys.executable, "-m", "gunicorn", "conf.wsgi", "--preload", "-w", "2", "-b", f"127.0.0.1:{port}"]
@@ -350,6 +358,7 @@ def test_publishing_from_gunicorns_forked_workers(migrated: Site) -> None:
         eventually(lambda: migrated.ready("invites") == 14)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -390,6 +399,7 @@ def test_no_settings(site: Site, env: dict[str, str], message: str) -> None:
     assert ended.stderr.count("\n") == 1
 
 
+@pytest.mark.medium
 def test_without_the_app_nothing_is_published(site: Site) -> None:
     """Elsewhere than in POSTROOM, and whatever became of the transaction."""
     code = (
@@ -420,6 +430,7 @@ def test_what_a_test_has_left_is_not_published_after_it(site: Site) -> None:
     assert site.python("-c", code, env={"DJANGO_SETTINGS_MODULE": "conf.settings"}).stdout == "True True\n"
 
 
+@pytest.mark.medium
 def test_relative_paths_start_at_base_dir_or_beside_the_settings_package(site: Site) -> None:
     (site.data / "package").mkdir()
     settings = site.data / "package" / "conf_without.py"
@@ -437,6 +448,7 @@ def test_relative_paths_start_at_base_dir_or_beside_the_settings_package(site: S
     assert without.stdout == with_base.stdout
 
 
+@pytest.mark.medium
 def test_what_an_apps_queues_raise_passes_through(site: Site) -> None:
     (site.data / "broken").mkdir()
     (site.data / "broken" / "__init__.py").touch()
@@ -450,6 +462,7 @@ def test_what_an_apps_queues_raise_passes_through(site: Site) -> None:
     assert "No module named 'nothing_of_that_name'" in ended.stderr
 
 
+@pytest.mark.medium
 def test_deploy(migrated: Site) -> None:
     printed = configparser.RawConfigParser()
     printed.read_string(migrated.manage("postroom", "deploy", "supervisor"))
@@ -480,6 +493,7 @@ def test_deploy_prints_no_login_of_the_projects_database(migrated: Site) -> None
     assert "hunter2" not in printed
 
 
+@pytest.mark.medium
 def test_deploy_starts_the_server_for_mails_where_the_project_receives_them(migrated: Site) -> None:
     assert "mail_server" not in migrated.manage("postroom", "deploy", "systemd")
     migrated.env["PROJECT_APPS"] = "postroom.processors.inbound_mail"
@@ -492,6 +506,7 @@ def test_deploy_starts_the_server_for_mails_where_the_project_receives_them(migr
     assert "Wants=postroom-project-mail.service\n" in units
 
 
+@pytest.mark.medium
 def test_two_projects_with_the_same_settings_module_share_no_name(migrated: Site) -> None:
     """Many projects call their settings ``config.settings``."""
     library = migrated.data / "library"

@@ -6,15 +6,15 @@ Its standard input is a socket to the parent, with one JSON value on each line. 
 import gc
 import json
 import os
-import runpy
 import socket
 import sys
-import types
-from pathlib import Path
 
 import pytest
 
+from postroom.core.runtime import runtime
 from postroom.live import page
+
+MARKERS = ("medium", "slow", "browser")
 
 
 class Child:
@@ -26,7 +26,7 @@ class Child:
         self._reports: list[pytest.TestReport] = []
 
     def pytest_configure(self, config: pytest.Config) -> None:
-        for marker in ("slow", "browser", "databases"):  # the parent acts on them; pyproject.toml describes them
+        for marker in (*MARKERS, "databases"):  # the parent acts on them; pyproject.toml describes them
             config.addinivalue_line("markers", marker)
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
@@ -41,6 +41,8 @@ class Child:
         items = {item.nodeid: item for item in session.items}
         self._send({"tests": [_describe(item) for item in session.items], "errors": self._errors})
         gc.freeze()  # as in tests/conftest.py
+        # A module declares its workers only once, so that must not happen in a test's copy of the runtime.
+        runtime.current().registry.import_workers()
         page.WAIT = page.USABLE  # or a busy machine would look like a broker that is down
         for line in self._parent.makefile():
             test, following = json.loads(line)
@@ -59,7 +61,7 @@ def _describe(item: pytest.Item) -> dict[str, object]:
         "id": item.nodeid,
         "line": item.location[1],
         "databases": databases.args if databases else None,
-        "marks": [name for name in ("slow", "browser") if item.get_closest_marker(name)],
+        "marks": [name for name in MARKERS if item.get_closest_marker(name)],
     }
 
 
@@ -81,6 +83,4 @@ def _reason(report: pytest.TestReport) -> str:
 
 if __name__ == "__main__":
     connection = socket.socket(fileno=os.dup(0))  # pytest replaces standard input
-    # Loaded by its path, because a project may have its own package `tests`.
-    quick = types.SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[1] / "quick.py")))
-    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection), quick]))
+    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection)]))

@@ -17,12 +17,6 @@ from .projects import PROJECTS, ChildDied, ChildProcess, DjangoProject, collect,
 
 FOLLOWING = pytest.StashKey[pytest.Item | None]()
 RUNNING = pytest.StashKey[tuple[ChildProcess, contextlib.ExitStack]]()
-COLLECTED = pytest.StashKey[list[str]]()
-"""The ids of all tests that this run has collected, before any were deselected."""
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    item.config.stash.setdefault(COLLECTED, []).append(item.nodeid)
 
 
 def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector | None:
@@ -59,7 +53,9 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     item.stash[FOLLOWING] = nextitem
 
 
-class CheckFile(pytest.File):
+class CheckFile(pytest.Module):
+    """A file that only the child imports."""
+
     def __init__(self, *, project: DjangoProject, **node: Any) -> None:
         super().__init__(**node)
         self.project = project
@@ -151,7 +147,7 @@ def _child(request: pytest.FixtureRequest) -> ChildProcess:
     if RUNNING not in stash:
         server = None if check.database == "sqlite" else request.getfixturevalue(f"{check.database}_server")
         stack = contextlib.ExitStack()
-        child = stack.enter_context(started(check.project, server, request.config.getoption("quick")))
+        child = stack.enter_context(started(check.project, server))
         stash[RUNNING] = child, stack
         request.session.addfinalizer(lambda: _end_child(request.session))  # after --exitfirst no last test ends it
     return stash[RUNNING][0]

@@ -82,9 +82,7 @@ def collect(project: DjangoProject, shared: Path | None) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def started(
-    project: DjangoProject, server: DatabaseServer | None = None, quick: bool = False
-) -> Iterator[ChildProcess]:
+def started(project: DjangoProject, server: DatabaseServer | None = None) -> Iterator[ChildProcess]:
     """Starts pytest in the project, with empty databases on this server or else on SQLite."""
     with contextlib.ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="postroom-checks-")))
@@ -96,7 +94,7 @@ def started(
         stack.enter_context(ours)
         with theirs, (data / "output").open("w") as output:
             process = subprocess.Popen(
-                [sys.executable, "-P", CHILD, *_options(project, quick), f"--basetemp={data}/tmp"],
+                [sys.executable, "-P", CHILD, *_options(project), f"--basetemp={data}/tmp"],
                 cwd=project.folder,
                 env=env | {"PYTHONPATH": _python_path(project)},
                 stdin=theirs,
@@ -130,8 +128,8 @@ def pytest_options(project: DjangoProject) -> list[str]:
     ]
 
 
-def _options(project: DjangoProject, quick: bool) -> list[str]:
-    return [*pytest_options(project), *(["--quick"] if quick else []), f"--timeout={TIMEOUT}", project.tests]
+def _options(project: DjangoProject) -> list[str]:
+    return [*pytest_options(project), f"--timeout={TIMEOUT}", project.tests]
 
 
 def _python_path(project: DjangoProject) -> str:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from .collection import COLLECTED
+from tests.tiers import TIERS
+
 from .projects import CHAT, ROOT, environment
 
 
@@ -22,12 +23,13 @@ def ids_of_all_tests(config: pytest.Config) -> str:
     """Returns one on each line. Only a run that was limited to some files has to collect again."""
     limited = any(config.getoption(name, None) for name in ("ignore", "ignore_glob", "lf"))
     if config.args == config.getini("testpaths") and not limited:
-        return "\n".join(config.stash[COLLECTED])
+        return "\n".join(config.stash[TIERS])
     ended = run_pytest(ROOT, "--collect-only", "--verbosity=-1")
     assert ended.returncode == 0, ended.stdout
     return ended.stdout
 
 
+@pytest.mark.medium
 def test_every_test_function_in_the_repository_is_collected(pytestconfig: pytest.Config) -> None:
     ids = ids_of_all_tests(pytestconfig).replace(
         "tests/examples/test_chat_project.py::test_chat::", "examples/chat/tests/"
@@ -84,10 +86,11 @@ def test_long(): assert False
 """
 
 
+@pytest.mark.medium
 def test_each_test_reports_its_own_result(tmp_path: Path) -> None:
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     others = shutil.ignore_patterns("check_*.py", "__pycache__")
-    for folder in ("testbed", "tests"):
+    for folder in ("soaks", "testbed", "tests"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=others)
     checks = "tests/django/project/checks"
     (tmp_path / checks / "check_it.py").write_text(CHECKS)

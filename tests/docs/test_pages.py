@@ -22,6 +22,7 @@ IN_A_BROWSER = (HOW_TO / "live-pages.md", HOW_TO / "push.md")  # test_live_page 
 ON_RABBITMQ = (FOREIGN, RABBITMQ)
 ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, *ON_POSTGRESQL, TASKS)
 RUNNABLE = [page for page in pages() if page not in ELSEWHERE and any(block.run for block in blocks(page))]
+TIER = {ROOT / "README.md": (), ROOT / "docs" / "tutorial.md": pytest.mark.medium}
 
 
 def checks(page: Path) -> list[Block]:
@@ -30,17 +31,21 @@ def checks(page: Path) -> list[Block]:
     return list(blocks(path)) if page.parent == HOW_TO and path.exists() else []
 
 
-@pytest.mark.parametrize("page", RUNNABLE, ids=name)
+@pytest.mark.parametrize(
+    "page", [pytest.param(page, marks=TIER.get(page, pytest.mark.slow)) for page in RUNNABLE], ids=name
+)
 def test_what_the_page_shows_works(page: Path, tmp_path: Path) -> None:
     Story(tmp_path).tell([*steps(page), *checks(page)])
 
 
+@pytest.mark.medium
 def test_the_example_of_the_primer_works(tmp_path: Path) -> None:
     example = steps(ROOT / "tools" / "primer.txt")
     assert [block.language for block in example if block.run] == ["python", "console"]
     Story(tmp_path).tell(example)
 
 
+@pytest.mark.medium
 def test_tasks_of_django(tmp_path: Path) -> None:
     """On Django 5.2 with the changes that the page names."""
     told = steps(TASKS)
@@ -61,11 +66,13 @@ def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNo
     story.tell(list(blocks(FOREIGN)))
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))
 
 
+@pytest.mark.medium
 @pytest.mark.postgres
 @pytest.mark.parametrize("page", ON_POSTGRESQL, ids=name)
 def test_queues_in_postgresql(page: Path, tmp_path: Path, postgres_server: Postgres) -> None:

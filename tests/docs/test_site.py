@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from tools import commands, site
 
 from .pages import ROOT, links, pages
@@ -14,10 +15,12 @@ def test_each_page_is_in_the_navigation_once() -> None:
     assert sorted(listed) == sorted(places[page] for page in expected), "update nav in mkdocs.yml"
 
 
+@pytest.mark.medium
 def test_the_reference_of_the_commands_is_current() -> None:
     assert commands.PAGE.read_text("utf-8") == commands.text(), "run .venv/bin/python -m tools.commands"
 
 
+@pytest.mark.medium
 def test_assistants_get_markdown_with_working_links_and_the_docstrings(tmp_path: Path) -> None:
     site.stage(tmp_path)
     site.write_for_assistants(tmp_path, tmp_path)

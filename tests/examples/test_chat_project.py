@@ -3,6 +3,8 @@
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from testbed.waiting import PATIENCE
 from tests import forked
 from tests.django_projects.projects import CHAT, environment
@@ -16,11 +18,13 @@ def chat(*words: str, **more: str) -> "subprocess.CompletedProcess[str]":
     return forked.run(words, CHAT.folder, environment(**more), timeout=4 * PATIENCE)
 
 
+@pytest.mark.medium
 def test_its_migrations_are_complete(tmp_path: Path) -> None:
     ended = chat("manage.py", "makemigrations", "--check", "--dry-run", CHAT_DIR=str(tmp_path / "new"))
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
+@pytest.mark.medium
 def test_check_finds_a_wrong_name_in_live_audiences(tmp_path: Path) -> None:
     """Otherwise the first page would fail."""
     ended = chat("manage.py", "check", CHAT_DIR=str(tmp_path / "new"), POSTROOM_LIVE_AUDIENCES="teams.live.nobody")

@@ -273,6 +273,7 @@ def application(stage, monkeypatch):
     return importlib.import_module(APP)
 
 
+@pytest.mark.medium
 def test_results_come_from_a_consumer(anywhere, monkeypatch):
     app = application(anywhere, monkeypatch)
     retried, failed, dropped = app.add.enqueue_many([(1, 2, "fail once"), (0, 0, "fail"), (0, 0, "drop")])
@@ -288,6 +289,7 @@ def test_results_come_from_a_consumer(anywhere, monkeypatch):
             app.add.result(event_id, PATIENCE)
 
 
+@pytest.mark.medium
 def test_an_id_that_is_used_again_on_each_broker(anywhere, monkeypatch):
     app = application(anywhere, monkeypatch)
     consumer = anywhere.consumer("--all", app=APP)
@@ -305,6 +307,7 @@ def test_an_id_that_is_used_again_on_each_broker(anywhere, monkeypatch):
         app.add.result("same", 0)
 
 
+@pytest.mark.medium
 def test_the_command_event_shows_a_cancelled_job(stage, monkeypatch):
     app = application(stage, monkeypatch)
 
@@ -330,6 +333,7 @@ def test_the_command_event_shows_a_cancelled_job(stage, monkeypatch):
     assert "postroom flows" not in page
 
 
+@pytest.mark.medium
 def test_async_callers_share_one_thread_and_can_be_cancelled(stage, monkeypatch):
     app = application(stage, monkeypatch)
     event_id = app.add.enqueue(1, 2, "wait")
@@ -349,6 +353,7 @@ def test_async_callers_share_one_thread_and_can_be_cancelled(stage, monkeypatch)
     assert asyncio.run(wait()) == app.Sum(3)
 
 
+@pytest.mark.medium
 def test_polls_are_few_and_outlast_an_unavailable_broker(stage, monkeypatch):
     app, polls = application(stage, monkeypatch), []
 

@@ -1,5 +1,7 @@
 """An event that is given up is reported to Sentry's SDK, if the application has started it."""
 
+import pytest
+
 from tests.core.consumer.stage import Stage
 
 QUEUES = ("plain", "threads", "tasks", "batch")
@@ -25,6 +27,7 @@ def test_the_last_attempt_is_reported_once(stage: Stage) -> None:
         assert reports[unreadable[queue]]["error"] == "Undecodable"
 
 
+@pytest.mark.medium
 def test_an_event_that_killed_its_process_is_reported(stage: Stage) -> None:
     """By another process, once. Nothing is reported for the attempts before."""
     (event,) = stage.publish("plain", {"do": "kill"})

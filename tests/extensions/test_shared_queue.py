@@ -207,6 +207,7 @@ def enqueue(stage, code):
     assert stage.fork("-c", f"from {APP} import *; {code}", DEPLOYED="yes").wait(PATIENCE) == 0, stage.log()
 
 
+@pytest.mark.medium
 def test_what_the_code_does_not_know_waits_and_blocks_nothing(stage):
     enqueue(stage, "added.enqueue(1); changed.enqueue(2); on_its_own.enqueue(3); known.enqueue(4)")
     old = stage.consumer("--all", app=APP)
@@ -219,6 +220,7 @@ def test_what_the_code_does_not_know_waits_and_blocks_nothing(stage):
     stage.until(lambda: sorted(stage.ns()) == [1, 2, 3, 4])
 
 
+@pytest.mark.medium
 def test_what_the_code_does_not_know_uses_none_of_the_rate(anywhere):
     enqueue(anywhere, "new_rare.enqueue_many([(1,)] * 3); changed_rare.enqueue(2); rare.enqueue_many([(3,), (4,)])")
     anywhere.consumer("--queue", "hourly", app=APP)
@@ -228,6 +230,7 @@ def test_what_the_code_does_not_know_uses_none_of_the_rate(anywhere):
     assert anywhere.ns() == [3]
 
 
+@pytest.mark.medium
 def test_commands_find_the_id_that_enqueue_returns(stage):
     enqueue(stage, "print('id:', known.enqueue(1))")
     event_id = stage.log().partition("id: ")[2].split()[0]
@@ -236,12 +239,14 @@ def test_commands_find_the_id_that_enqueue_returns(stage):
     assert "consumed" in command(stage, "event", event_id)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("arguments", [("event", "known", "any"), ("process_queue", "--queue", "known")])
 def test_a_command_that_is_given_a_job_names_its_queue(stage, arguments):
     assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(PATIENCE) != 0
     assert "the job 'known' is on the queue 'github'" in stage.log()
 
 
+@pytest.mark.medium
 def test_each_job_has_its_own_time_limit_and_name(stage):
     enqueue(stage, "hanging.enqueue(1); known.enqueue(2)")
     stage.consumer("--all", app=APP)

@@ -83,7 +83,7 @@ def intact_headers() -> Iterator[None]:
     gc.enable()
 
 
-# The server does the same on both. What differs, streams and their faults, is tested on both in `make test` too.
+# The server does the same on both. They differ in their streams and the faults of these.
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """An empty broker, which ``send_event`` uses too."""

@@ -55,6 +55,7 @@ def send_burst():
     send_event("last", to="all")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
 @pytest.mark.parametrize("loop", [asyncio, uvloop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("transport", HEADERS)

@@ -153,6 +153,7 @@ def test_an_event_of_the_largest_size_is_accepted(start: Start, send: Any) -> No
     assert asyncio.run(send(start(), publisher(), largest)) == [(202, "")]
 
 
+@pytest.mark.medium
 def test_too_large_an_event_is_refused(start: Start) -> None:
     server = start()
     large = event(payload={"text": "x" * 65_536})
@@ -180,6 +181,7 @@ TOKENS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("case", TOKENS)
 def test_without_a_valid_token_nothing_is_published(start: Start, case: str) -> None:
     server = start()
@@ -188,6 +190,7 @@ def test_without_a_valid_token_nothing_is_published(start: Start, case: str) -> 
     assert waiting(server, "notes") == []
 
 
+@pytest.mark.medium
 def test_a_token_that_opens_no_queue_and_one_that_was_revoked(start: Start) -> None:
     server = start()
     assert asyncio.run(by_post(server, token(), event()))[0][0] == 403
@@ -209,6 +212,7 @@ async def from_page(server: Server, origin: str, body: str) -> aiohttp.ClientRes
         return answer
 
 
+@pytest.mark.medium
 def test_pages_of_other_sites_cannot_publish(start: Start) -> None:
     server = start()
 
@@ -216,6 +220,7 @@ def test_pages_of_other_sites_cannot_publish(start: Start) -> None:
     assert waiting(server, "notes") == []
 
 
+@pytest.mark.medium
 def test_a_page_of_another_port_can_read_why_its_event_is_refused(start: Start) -> None:
     server = start()
 
@@ -238,6 +243,7 @@ def test_who_publishes_too_often_is_asked_to_wait_and_others_are_not(
     assert asyncio.run(send(server, publisher(8), event(event_id="8:a"))) == [(202, "")]
 
 
+@pytest.mark.medium
 def test_a_client_sends_again_until_the_broker_has_it(start: Start, tmp_path: Path) -> None:
     configure(broker=f"sqlite:///{tmp_path}/postroom.db", publish_timeout=0.2)
     server = start()

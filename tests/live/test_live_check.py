@@ -6,6 +6,8 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+import pytest
+
 from testbed.rabbit import free_ports
 from tests import forked
 from tests.live.conftest import Server
@@ -25,6 +27,7 @@ class WithoutBroker(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
+@pytest.mark.medium
 def test_what_the_check_says(start: Callable[..., Server]) -> None:
     server = start()
     assert check(server.port) == (

@@ -281,6 +281,7 @@ def token_of(page: httpx.Response) -> dict[str, str]:
     return {"Postroom-Token": re.findall(r'"token": "(.*?)"', page.text)[0]}
 
 
+@pytest.mark.medium
 def test_a_cached_page_does_not_give_away_an_anonymous_visitors_events(site: Site) -> None:
     with httpx.Client(timeout=PATIENCE) as ada, httpx.Client(timeout=PATIENCE) as bob:
         for visit in ("first", "second"):  # a session has no key during its first request
@@ -292,6 +293,7 @@ def test_a_cached_page_does_not_give_away_an_anonymous_visitors_events(site: Sit
             assert bob.get(site.live.url, headers=own).status_code == 401
 
 
+@pytest.mark.medium
 def test_a_sign_out_ends_the_tokens_of_an_impersonated_user(site: Site) -> None:
     with httpx.Client(base_url=site.url, timeout=PATIENCE) as staff:
         staff.post("account/login/staff").raise_for_status()

@@ -112,6 +112,7 @@ def test_whose_position_is_not_known_is_told_to_reload_and_goes_on(start: Start,
     asyncio.run(listen())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_revoked_the_old_token_is_void_and_with_a_new_one_nothing_is_missed(
     start: Start, transport: Transport
@@ -140,6 +141,7 @@ def test_revoked_the_old_token_is_void_and_with_a_new_one_nothing_is_missed(
     asyncio.run(listen())
 
 
+@pytest.mark.medium
 def test_a_revocation_that_was_committed_late_is_known_after_a_restart(start: Start) -> None:
     """The token was issued after the call of ``revoke``, but for the old rights: its transaction was still open."""
     now = time.time()
@@ -171,6 +173,7 @@ def test_a_token_that_is_newer_than_a_revocation_is_valid_on_a_server_that_start
     asyncio.run(listen())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("end", [revoke, lambda user: revoke_session(user, "laptop")], ids=["user", "session"])
 def test_a_user_object_is_revoked_by_its_id(start: Start, end: Callable[[object], None]) -> None:
     users = {
@@ -233,6 +236,7 @@ def test_the_end_of_a_session_leaves_the_users_other_sessions_connected(start: S
     asyncio.run(listen())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_revoked_while_it_waits_for_a_position_a_client_gets_nothing(start: Start, transport: Transport) -> None:
     server = start()
@@ -262,6 +266,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("case", REFUSED)
 def test_who_may_not_listen_is_refused_on_every_way(start: Start, case: str) -> None:
     server = start()
@@ -305,6 +310,7 @@ def test_pages_of_the_same_host_and_of_allowed_sites_may_connect(start: Start, o
     asyncio.run(ask())
 
 
+@pytest.mark.medium
 def test_a_client_that_sends_or_connects_too_much_is_stopped(start: Start) -> None:
     server = start()
 
@@ -328,6 +334,7 @@ def test_a_client_that_sends_or_connects_too_much_is_stopped(start: Start) -> No
     asyncio.run(ask())
 
 
+@pytest.mark.medium
 def test_a_client_that_does_not_read_is_dropped_and_others_do_not_notice(start: Start) -> None:
     server = start()
 
@@ -412,6 +419,7 @@ def test_polls_leave_no_gap_if_more_was_missed_than_fits_into_one_answer(start: 
     assert asyncio.run(listen()) == list(range(13))
 
 
+@pytest.mark.medium
 def test_a_client_that_polls_is_not_refused_where_events_never_end(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -451,6 +459,7 @@ def test_a_poll_without_events_is_answered(start: Start, monkeypatch: pytest.Mon
     asyncio.run(poll())
 
 
+@pytest.mark.medium
 def test_a_revocation_that_is_not_utf_8_is_skipped(start: Start) -> None:
     server, revoked = start(), token()
     server.broker.publish(REVOKED, [Message(new_id(), b'"\xff"', {}, time.time())], 0, PATIENCE)

@@ -103,6 +103,7 @@ def test_json_of_several_lines_is_sent_on_one() -> None:
     assert event.data == b'{"a":1}'
 
 
+@pytest.mark.medium
 def test_who_has_missed_very_much_gets_it_in_pieces() -> None:
     """So that a client that connects again and again, and does not read, takes little memory."""
     window = Window()

@@ -22,6 +22,7 @@ def _queues(stage: Stage) -> None:
         stage.publish(queue, {"n": "confidential"})
 
 
+@pytest.mark.medium
 def test_the_login_and_the_three_permissions_decide(site: Site) -> None:
     with site.client() as nobody, site.client("customer") as customer:
         assert nobody.get("/queues/dead/").headers["Location"] == "/login"
@@ -39,6 +40,7 @@ def test_the_login_and_the_three_permissions_decide(site: Site) -> None:
     assert not site.stage.empty("plain")
 
 
+@pytest.mark.medium
 def test_a_reason_for_a_burial_needs_the_payload_permission(site: Site) -> None:
     (event,) = site.stage.publish("orders", {"do": "bury"})
     consumer = site.stage.consumer("--queue", "orders", app="tests.apps.recorded")
@@ -50,6 +52,7 @@ def test_a_reason_for_a_burial_needs_the_payload_permission(site: Site) -> None:
         assert "McDonald" not in staff.get(address).raise_for_status().text
 
 
+@pytest.mark.medium
 def test_a_forged_form_changes_nothing(site: Site) -> None:
     address = "/queues/queue/forged/"
     with site.client("root") as root, site.client("root") as other:
@@ -67,6 +70,7 @@ def test_a_forged_form_changes_nothing(site: Site) -> None:
     assert not site.stage.empty("forged")
 
 
+@pytest.mark.medium
 def test_another_process_accepts_the_form_behind_a_proxy_with_a_path_and_tls(site: Site) -> None:
     proxied = Site(site.stage, site.kind, "/shop")
     with site.client("root") as root, proxied.client("root") as behind:

@@ -56,10 +56,12 @@ def receives_in_order(site: Site) -> None:
     asyncio.run(listen())
 
 
+@pytest.mark.medium
 def test_a_user_receives_what_was_missed_and_nothing_of_others(site: Site) -> None:
     off_the_loop(receives_in_order, site)
 
 
+@pytest.mark.medium
 def test_under_gevent_all_but_the_server_works(stage: Stage) -> None:
     site = Site(stage, "gevent")
     with site.client("root") as root:
@@ -71,6 +73,7 @@ def test_under_gevent_all_but_the_server_works(stage: Stage) -> None:
     stage.meant_to_stumble(site.process)
 
 
+@pytest.mark.medium
 def test_who_may_not_is_refused(site: Site) -> None:
     with site.client() as nobody, site.client("customer") as customer:
         assert nobody.get("/live/token").headers["Location"] == "/login"
@@ -127,6 +130,7 @@ def test_a_page_follows_the_scope_of_its_tag(site: Site, browser: Browser) -> No
         assert f"to all {site.kind}" not in page.evaluate("seen.event")
 
 
+@pytest.mark.medium
 def test_a_stream_ends_with_its_browser_and_does_not_hold_up_uvicorn(stage: Stage) -> None:
     site = Site(stage, "uvicorn")
     with site.client("staff") as client:

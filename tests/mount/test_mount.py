@@ -164,11 +164,13 @@ def run(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.medium
 def test_each_kind_of_application_works_under_the_fixture_and_is_no_django_project(tmp_path: Path) -> None:
     (tmp_path / "test_site.py").write_text(IN_A_TEST)
     assert "7 passed" in run(tmp_path, "-m", "pytest", "-p", "no:django", "-p", "no:cacheprovider")
 
 
+@pytest.mark.medium
 def test_a_process_with_its_own_django_keeps_it(tmp_path: Path) -> None:
     printed = run(tmp_path, "-c", WITH_DJANGO)
     assert "call django.setup()" in printed

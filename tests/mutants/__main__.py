@@ -72,7 +72,7 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
 
 def _pytest(copy: Path, tests: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-x", "-m", "not slow", "--tb=short", "--show-capture=no", *tests],
+        [sys.executable, "-m", "pytest", "-x", "--tier=short", "--tb=short", "--show-capture=no", *tests],
         cwd=copy,
         env=os.environ | {"PYTHONPATH": str(copy / "src"), "CI": "true"},
         capture_output=True,

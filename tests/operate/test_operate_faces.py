@@ -26,6 +26,7 @@ def test_a_face_has_the_names_that_type_checkers_see(name: str) -> None:
     assert not hasattr(face, "missing")
 
 
+@pytest.mark.medium
 def test_a_face_imports_none_of_its_modules() -> None:
     code = f"import sys, {', '.join(FACES)}; print(*sys.modules)"
     imported = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()

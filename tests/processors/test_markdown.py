@@ -37,6 +37,7 @@ def test_a_line(markdown: str, html: str) -> None:
     assert render(markdown).html == f"<p>{html}</p>\n"
 
 
+@pytest.mark.medium
 @given(st.lists(st.tuples(st.sampled_from(["", " ", "yes", "好", "да", "(", "!"]), st.sampled_from(list(EMOJI)))))
 @settings(deadline=None, max_examples=200, derandomize=True)
 def test_codes_are_replaced_whatever_they_touch(pieces: list[tuple[str, str]]) -> None:
@@ -241,6 +242,7 @@ def test_what_is_too_long_is_shown_as_it_was_written(text: str) -> None:
     assert "*a* &lt;b&gt;" in found.html
 
 
+@pytest.mark.medium
 def test_only_those_who_render_import_the_parser() -> None:
     heavy = "{'markdown_it', 'pygments', 'emoji'} & set(sys.modules)"
     code = f"import sys; from postroom.processors.markdown import render; print({heavy})"

@@ -75,6 +75,7 @@ def own_app(site: Site, name: str) -> None:
     site.write(f"own/{name}/models.py", MODELS)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", ["own", "ours"])
 def test_a_project_may_have_apps_of_the_same_names(tmp_path: Path, first: str) -> None:
     own = [f"own.{name}" for name in OWN]
@@ -91,6 +92,7 @@ def test_a_project_may_have_apps_of_the_same_names(tmp_path: Path, first: str) -
     assert site.manage("shell", "--verbosity", "0", "-c", "import count").strip() == "[]"
 
 
+@pytest.mark.medium
 def test_a_released_database_opens_whole(tmp_path: Path) -> None:
     site = Site(tmp_path, OURS)
     database = sqlite3.connect(tmp_path / "db.sqlite3")
@@ -132,6 +134,7 @@ print([model for model in ours if not list(model._default_manager.all())])
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["activity", "push"])
 def test_a_released_database_is_not_mixed_with_a_new_app(tmp_path: Path, name: str) -> None:
     site = Site(tmp_path, [*OURS, f"own.{name}"])

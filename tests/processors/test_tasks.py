@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from postroom.brokers.connect import connect
 from testbed.waiting import PATIENCE
 from tests import forked
@@ -27,6 +29,7 @@ for id in sys.argv[1:]:
 """
 
 
+@pytest.mark.medium
 def test_a_task_that_kills_its_process_does_not_run_for_ever(tmp_path: Path) -> None:
     env = environment(
         DJANGO_SETTINGS_MODULE="site_.settings",

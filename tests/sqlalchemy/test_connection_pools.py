@@ -23,6 +23,7 @@ for name in "abc":
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("engines", "flags", "warnings"),
     [

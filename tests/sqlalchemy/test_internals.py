@@ -17,6 +17,7 @@ from postroom.sqlalchemy.version import LOWEST
 SOURCE = Path(postroom.__file__).parent
 
 
+@pytest.mark.medium
 def test_no_other_module_uses_a_private_name() -> None:
     classes = (sqlalchemy.Engine, sqlalchemy.Connection, Session, SessionTransaction)
     private = {name for each in classes for name in [*dir(each), *each.__annotations__] if name.startswith("_")}
@@ -44,6 +45,7 @@ def test_the_extra_declares_the_lowest_version() -> None:
     assert project["optional-dependencies"]["sqlalchemy"] == [f"sqlalchemy[asyncio]>={'.'.join(map(str, LOWEST))},<3"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("version", ["1.4.54", "2.0.23"])
 def test_an_older_version_is_refused_by_name(version: str) -> None:
     script = f"""

@@ -51,6 +51,7 @@ def call_together(app: FastAPI, paths: list[str]) -> list[int]:
     return asyncio.run(main())
 
 
+@pytest.mark.medium
 @on_both
 @pytest.mark.parametrize("with_app", [True, False])
 def test_an_async_dependency(shop: Shop, with_app: bool, caplog: Any) -> None:
@@ -115,6 +116,7 @@ def blocking_application(shop: Shop, requests: int) -> FastAPI:
     return app
 
 
+@pytest.mark.medium
 @on_both
 def test_a_blocking_dependency(shop: Shop) -> None:
     bind(shop.engine, app=(app := blocking_application(shop, 6)))

@@ -197,6 +197,7 @@ def test_a_scoped_session_is_joined_on_its_own_thread_only(shop: Shop) -> None:
     assert shop.arrived() == ["other thread"]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_a_session_that_is_never_closed_publishes_when_it_is_collected_or_at_the_exit(shop: Shop) -> None:
     script = f"""
@@ -228,6 +229,7 @@ def test_a_database_in_memory_needs_no_relay(shop: Shop) -> None:
         assert shop.arrived() == ["committed"]
 
 
+@pytest.mark.medium
 @on_both
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -> None:
@@ -377,6 +379,7 @@ def test_the_async_functions_still_look_like_coroutine_functions(own_registry: N
         receipt.aenqueue()
 
 
+@pytest.mark.medium
 @on_both
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_listeners_of_an_async_session_may_publish(shop: Shop, driver: str) -> None:

@@ -383,6 +383,7 @@ def test_an_event_that_gets_no_connection_is_put_off(app: Ledger) -> None:
         once(app, list)
 
 
+@pytest.mark.medium
 @blocking
 def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
     """At each call in turn. The only connection must come back without the help of the garbage collector."""

@@ -11,6 +11,7 @@ __all__ = ["stage"]
 APP = "tests.apps.engine_in_lifespan"
 
 
+@pytest.mark.medium
 def test_once_works_and_the_relays_blind_spot_is_reported(stage: Stage) -> None:
     assert stage.fork("-m", "postroom", "publish", "points", '{"n": 7}', "--app", APP).wait(PATIENCE) == 0
     stage.consumer("--all", app=APP)
@@ -18,6 +19,7 @@ def test_once_works_and_the_relays_blind_spot_is_reported(stage: Stage) -> None:
     stage.until(lambda: 'add outbox="shop.database:connect" to your call of configure()' in stage.log())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("binds_at_import", ["", "yes"])
 def test_such_an_engine_cannot_name_the_broker(stage: Stage, binds_at_import: str) -> None:
     command = ("-m", "postroom", "process_queue", "--all", "--app", APP)

@@ -18,6 +18,7 @@ from testbed.waiting import PATIENCE, eventually
 PROJECT = Path(__file__).parents[1] / "django" / "project"
 
 
+@pytest.mark.medium
 def test_a_database_is_empty_and_has_what_was_committed(database: Database) -> None:
     connection = database.connect()
     cursor = connection.cursor()
@@ -31,6 +32,7 @@ def test_a_database_is_empty_and_has_what_was_committed(database: Database) -> N
         assert session.execute(text("SELECT name FROM guests")).all() == [("Ada",)]
 
 
+@pytest.mark.medium
 def test_django_takes_it(database: Database) -> None:
     done = subprocess.run(
         [sys.executable, "manage.py", "migrate", "-v0"],
@@ -70,6 +72,7 @@ def test_a_server_that_was_killed_has_what_was_committed(kind: str, request: pyt
     server.drop("killed")
 
 
+@pytest.mark.medium
 @pytest.mark.postgres
 def test_a_replica_takes_over_without_what_it_never_received(postgres_server: Postgres) -> None:
     database = postgres_server.create("copied")

@@ -7,12 +7,14 @@ import pytest
 from testbed.environment import lowest_versions, pythons
 
 
+@pytest.mark.medium
 def test_each_lower_bound_becomes_a_constraint() -> None:
     extras = {"one": ["b[x,y]>=2.0.24,<3", "c<4,>=3; os_name != 'nt'"], "two": ["d; python_version >= '3.12'", "e"]}
     project = {"dependencies": ["a-a>=1"], "optional-dependencies": extras}
     assert lowest_versions(project) == ["a-a==1", "b==2.0.24", "c==3"]
 
 
+@pytest.mark.medium
 def test_only_supported_pythons_that_run_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     programs = {
         "shims/python3.10": "echo 3 10 1",

@@ -10,6 +10,7 @@ from testbed.postgres_proxy import PostgresProxy
 pytestmark = pytest.mark.postgres
 
 
+@pytest.mark.medium
 def test_round_trips_and_commits_are_recorded(postgres_server):
     with (
         PostgresProxy(postgres_server.port) as proxy,
@@ -39,6 +40,7 @@ def test_round_trips_and_commits_are_recorded(postgres_server):
     ]
 
 
+@pytest.mark.medium
 def test_answers_are_delayed(postgres_server):
     with (
         PostgresProxy(postgres_server.port, latency=0.05, record=False) as proxy,

@@ -1,15 +1,17 @@
 import pytest
 
-from testbed.rabbit import RabbitNode
+from postroom.brokers.connect import connect
+from tests.brokers.conformance.site import messages
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.usefixtures("rabbit_installed")]
+pytestmark = pytest.mark.rabbitmq
 
 
-@pytest.mark.parametrize("child", ["ra_log_sup, ra_log_wal_sup", "rabbit_sup, rabbit_fifo_dlx_sup"])
-def test_a_node_is_broken_if_it_answers_but_stores_nothing(child: str) -> None:
-    with RabbitNode() as node:
-        assert not node.is_broken()
-        node.evaluate(f"supervisor:terminate_child({child})")
-        assert node.is_broken()
-        node.kill()
-        assert not node.is_broken(), "a test has ended it"
+def test_a_reset_leaves_nothing_of_earlier_tests(rabbit_node):
+    for url in (rabbit_node.url, rabbit_node.add_vhost("forgotten")):
+        broker = connect(url)
+        broker.publish("leftover", messages(1), 0, 30)
+        broker.close()
+    rabbit_node.set_policy("leftover", "max-length", 1)
+    rabbit_node.reset()
+    assert rabbit_node.evaluate("length(rabbit_vhost:list_names())") == "1"
+    assert rabbit_node.evaluate("length(rabbit_amqqueue:list() ++ rabbit_policy:list())") == "0"

@@ -333,6 +333,7 @@ class Tests(PostroomMixin, unittest.TestCase):
 """
 
 
+@pytest.mark.medium
 def test_the_seed_of_a_test_that_fails_is_told(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     words = ["-m", "pytest", "-p", "no:cacheprovider", "test_it.py"]

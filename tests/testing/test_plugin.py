@@ -276,6 +276,7 @@ def test_an_interrupt_is_never_counted(postroom: Room) -> None:
         postroom.drain(raises=False)
 
 
+@pytest.mark.medium
 def test_the_plugin_loads_nothing_until_it_is_used() -> None:
     code = (
         "import sys, postroom.testing.plugin\n"

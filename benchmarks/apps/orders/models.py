@@ -6,7 +6,7 @@ import time
 from django.db import models
 from django.utils import timezone
 
-from benchmarks.apps.record import record
+from testbed.apps.record import record
 
 
 class Order(models.Model):

@@ -6,7 +6,7 @@ import django
 from django.conf import settings
 
 from benchmarks.apps.orders import models
-from benchmarks.apps.record import record
+from testbed.apps.record import record
 
 
 def job(pk: int) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import Struct
 
 from benchmarks.apps.count import EVENTS, Count
-from benchmarks.apps.record import record
+from testbed.apps.record import record
 
 
 class Peer(Struct):

@@ -46,6 +46,7 @@ def spans() -> list[tuple[float, float]]:
     return list(UserActivityInterval.objects.order_by("start").values_list("start", "end"))
 
 
+@pytest.mark.medium
 def test_pages_are_counted_by_user_and_client(as_ada, ada, team, postroom):
     for _ in range(3):
         as_ada.get("/t/babbage/c/general/", headers={"User-Agent": "Mozilla/5.0 (Linux; Android 16) Mobile"})
@@ -83,6 +84,7 @@ def test_an_unavailable_broker_neither_slows_nor_fails_a_page(client, postroom, 
     assert PageDay.objects.get().views == 2
 
 
+@pytest.mark.medium
 def test_an_error_while_counting_is_logged_and_the_page_is_shown(client, monkeypatch, caplog):
     monkeypatch.setattr("postroom.processors.activity.middleware.record_view", lambda *_: 1 / 0)
     assert client.get("/").status_code == 200
@@ -151,6 +153,7 @@ def two_months(ada, make_user, postroom):
     return bob
 
 
+@pytest.mark.medium
 def test_the_report(staff, two_months):
     page = staff.get("/activity/")
     people_this_month = 2 if timezone.localdate().day > 20 else 1
@@ -174,6 +177,7 @@ def rows(response: HttpResponse) -> list[list[str]]:
     return list(csv.reader(io.StringIO(b"".join(response).decode())))
 
 
+@pytest.mark.medium
 def test_csv(staff, two_months):
     two_months.name = "=1+1"
     two_months.save()
@@ -195,6 +199,7 @@ def test_only_staff_sees_it_unless_a_function_decides(as_ada, client, settings, 
     assert as_ada.get(f"/activity/{page}").status_code in (200, 404)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("user", [AnonymousUser(), "no number", "9" * 24])
 def test_a_user_who_cannot_exist(user, staff, postroom):
     record_view("an app", user)
@@ -205,10 +210,12 @@ def test_a_user_who_cannot_exist(user, staff, postroom):
     assert [each.user for each in page.context["last_seen"]] == ([] if user == AnonymousUser() else [user])
 
 
+@pytest.mark.medium
 def test_an_empty_report(staff):
     assert "Nobody yet." in staff.get("/activity/").content.decode()
 
 
+@pytest.mark.medium
 def test_bars_stand_on_the_floor_and_fit():
     chart = bar_chart([("a", 0), ("b", 10), ("c", 20)], every=2)
     floor = chart.up[0].y
@@ -226,6 +233,7 @@ def test_round_up(number, top):
     assert _round_up(number) == top
 
 
+@pytest.mark.medium
 def test_the_pages_about_the_site_link_to_each_other(staff):
     addresses = ["/queues/", "/errors/", "/slow-queries/", "/activity/"]
     for here in addresses[1:]:

@@ -42,6 +42,7 @@ def said() -> list[tuple[str, str]]:
     return list(Message.objects.values_list("author__email", "text"))
 
 
+@pytest.mark.medium
 def test_the_mail_about_missed_messages_is_answered(ada, bob, team, postroom, mailoutbox):
     say(team.channels.get(), ada, "@bob, are you there?")
     postroom.drain()
@@ -83,6 +84,7 @@ def test_what_people_write_is_not_taken_for_a_quote(address, postroom, text):
     assert said() == [("bob@example.com", text)]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("above", "recognised"),
     [
@@ -143,6 +145,7 @@ def test_two_programs_do_not_answer_each_other_for_ever(address, postroom, monke
     assert len(said()) == 2
 
 
+@pytest.mark.medium
 def test_the_largest_mail_arrives(address, postroom):
     parts = (b"From: bob@example.com\nContent-Type: multipart/mixed; boundary=b\n\n--b\n\nYes!\n", b"\n--b--\n")
     photo = b"--b\nContent-Type: image/x-raw\n\n"
@@ -272,6 +275,7 @@ Diagnostic-Code: smtp; 550 {status} no such user
 """
 
 
+@pytest.mark.medium
 def test_who_cannot_be_reached_gets_no_more_mails(address, ada, bob, team, postroom, mailoutbox, client):
     for to, status in (("bob@example.com", "5.2.2"), ("eve@example.com", "5.1.1")):
         accept("", [bounce_address(bob)], REPORT.format(to=to, status=status).encode())
@@ -291,6 +295,7 @@ def test_who_cannot_be_reached_gets_no_more_mails(address, ada, bob, team, postr
     assert not bounces(bob.email)
 
 
+@pytest.mark.medium
 def test_a_mail_server_hands_a_mail_to_the_command(address, tmp_path):
     """In its own process, with a queue on disk."""
     environment = {"CHAT_DIR": str(tmp_path), "PATH": "/usr/bin:/bin"}

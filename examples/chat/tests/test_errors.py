@@ -20,6 +20,7 @@ def errors(make_user, client, postroom):
     return show
 
 
+@pytest.mark.medium
 def test_a_page_and_a_worker_fail(as_ada, errors):
     as_ada.raise_request_exception = False
     assert as_ada.get("/mistake/").status_code == 500
@@ -29,6 +30,7 @@ def test_a_page_and_a_worker_fail(as_ada, errors):
     assert "13 is one too many" in page
 
 
+@pytest.mark.medium
 def test_a_browser_reports(client, errors):
     error = {"exception": {"values": [{"type": "ReferenceError", "value": "oops is not defined"}]}}
     envelope = "\n".join(["{}", '{"type": "event"}', json.dumps(error)])

@@ -34,6 +34,7 @@ def tables_with(user: User) -> set[str]:
     }
 
 
+@pytest.mark.medium
 def test_the_processors_forget_a_user(eve, postroom):
     publish_views()
     record_view("/", eve)

@@ -3,6 +3,7 @@
 import re
 from datetime import timedelta
 
+import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
@@ -25,6 +26,7 @@ def test_addresses_as_people_paste_them():
     assert found.repeated == 1
 
 
+@pytest.mark.medium
 def test_bad_ones_stay_to_be_mended(as_ada, team, mailoutbox):
     answer = as_ada.post(INVITE, {"addresses": "bob@example.com\nada@example.com\nnobody<b>\nbob@example.com"})
     content = answer.content.decode()
@@ -35,6 +37,7 @@ def test_bad_ones_stay_to_be_mended(as_ada, team, mailoutbox):
     assert [mail.to for mail in mailoutbox] == [["bob@example.com"]]
 
 
+@pytest.mark.medium
 def test_five_hundred_cost_a_handful_of_queries(as_ada, team, mailoutbox):
     guests = "\n".join(f"guest{number}@example.com" for number in range(500))
     with CaptureQueriesContext(
@@ -48,6 +51,7 @@ def test_five_hundred_cost_a_handful_of_queries(as_ada, team, mailoutbox):
     assert len(mailoutbox) == 500
 
 
+@pytest.mark.medium
 def test_limits(as_ada, team, ada):
     many = "\n".join(f"guest{number}@example.com" for number in range(2001))
     assert b"2,000 are the most" in as_ada.post(INVITE, {"addresses": many}).content
@@ -106,6 +110,7 @@ def test_old_links(client, team, ada, monkeypatch):
     assert client.get(f"/join/{token}/").status_code == 410
 
 
+@pytest.mark.medium
 def test_the_state_of_invitations(as_ada, team, ada):
     for number, fields in enumerate(
         ({}, {"sent": timezone.now()}, {"refused": "550 <no>"}, {"sent": timezone.now(), "accepted": timezone.now()})

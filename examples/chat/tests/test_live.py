@@ -4,6 +4,7 @@ import json
 import re
 import time
 
+import pytest
 from django.db.models import F
 from django.test import Client
 
@@ -30,6 +31,7 @@ def test_a_page_starts_where_its_data_end(as_ada, ada, team, settings):
     assert (cookie["httponly"], cookie["samesite"], cookie["path"]) == (True, "Lax", "/live/")
 
 
+@pytest.mark.medium
 def test_an_open_page_renews_its_token_until_its_user_signs_out(as_ada, ada, settings):
     page = json.loads(re.search(r'id="postroom-live"[^>]*>(.*?)<', as_ada.get(PAGE).content.decode())[1])
     assert as_ada.get(page["renew"]).content.decode() == page["rights"]  # nothing has changed
@@ -41,6 +43,7 @@ def test_an_open_page_renews_its_token_until_its_user_signs_out(as_ada, ada, set
     assert as_ada.get("/postroom-live-token").status_code == 403
 
 
+@pytest.mark.medium
 def test_signing_out_concerns_all_pages_of_this_session_and_no_other(as_ada, ada, postroom, settings):
     other = Client()
     sessions = []
@@ -105,6 +108,7 @@ def test_the_users_of_a_server_that_was_killed_are_offline(ada, make_user, team,
     assert online([ada, grace]) == {grace}
 
 
+@pytest.mark.medium
 def test_unread_messages_are_counted_until_they_are_seen(as_ada, ada, make_user, team):
     grace = Client()
     grace.force_login(make_user("grace@example.com", team))
@@ -115,6 +119,7 @@ def test_unread_messages_are_counted_until_they_are_seen(as_ada, ada, make_user,
     assert re.search(r"data-unread[^>]*hidden>0<", as_ada.get("/t/babbage/people/").content.decode())
 
 
+@pytest.mark.medium
 def test_somebody_appears_offline(as_ada, ada, postroom):
     queue_json_publish(presence, Changes("one", came=[str(ada.pk)]))
     postroom.drain()
@@ -140,6 +145,7 @@ def test_rights_that_change_while_a_token_is_made_void_it(as_ada, settings, monk
     assert claims(as_ada, settings).issued <= read[0]
 
 
+@pytest.mark.medium
 def test_thousands_who_leave_at_once_are_told_in_several_events(make_user, team, postroom):
     users = [str(make_user(f"{number}@example.com", team).pk) for number in range(600)]
     queue_json_publish(presence, Changes("one", came=users))

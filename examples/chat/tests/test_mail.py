@@ -28,6 +28,7 @@ def smtp(store, settings):
         assert catcher.wait(60) == 0
 
 
+@pytest.mark.medium
 def test_the_server_s_answers_are_shown_under_people(smtp, store, team, as_ada, postroom):
     as_ada.post("/t/babbage/invite/", {"addresses": "bob@example.com bounce@example.com busy@example.com"})
     assert as_ada.get("/t/babbage/people/").context["counts"]["waiting"] == 3
@@ -38,6 +39,7 @@ def test_the_server_s_answers_are_shown_under_people(smtp, store, team, as_ada, 
     assert b"550 5.1.1 no such mailbox here" in page.content
 
 
+@pytest.mark.medium
 def test_the_mailbox(client, store, settings):
     assert b"No mail yet" in client.get("/mailbox/").content
     for number in range(40):
@@ -62,6 +64,7 @@ def test_the_mailbox(client, store, settings):
     assert client.get("/mailbox/").status_code == 404
 
 
+@pytest.mark.medium
 def test_rubbish_is_shown_too(client, store):
     store.add("a@example.com", b"\xff\x00Content-Type: text/html; charset=nonsense\nSubject: =?x?q?=ff?=\n\n\xff")
     store.add("a@example.com", b"Content-Type: text/plain; charset=nonsense\n\nbody \xff")

@@ -27,6 +27,7 @@ def write(postroom):
     return write
 
 
+@pytest.mark.medium
 def test_the_page_opens_the_queue(as_ada, ada, settings):
     as_ada.get("/t/babbage/c/general/")
     assert check(settings.SECRET_KEY, as_ada.cookies["postroom_live"].value).queues == ("message_sender",)
@@ -43,6 +44,7 @@ def test_a_message_is_posted_once_and_its_author_is_told_each_time(ada, team, wr
     assert (event["event"], event["html"]) == (f"{ada.pk}:a", "<p><strong>hello</strong></p>\n")
 
 
+@pytest.mark.medium
 def test_a_message_that_its_author_deleted_is_not_posted_by_a_requeue(ada, team, write, postroom, monkeypatch):
     def fail(*_, **__):
         raise ValueError("a mistake in the worker")
@@ -60,6 +62,7 @@ def test_a_message_that_its_author_deleted_is_not_posted_by_a_requeue(ada, team,
     assert Message.objects.count() == 1
 
 
+@pytest.mark.medium
 def test_what_may_not_be_written_is_told_with_the_reason(ada, team, make_user, write):
     general = team.channels.get()
     elsewhere = Channel.objects.create(team=Team.objects.create(name="Others", slug="others"), name="general")
@@ -71,6 +74,7 @@ def test_what_may_not_be_written_is_told_with_the_reason(ada, team, make_user, w
     assert Message.objects.count() == 0
 
 
+@pytest.mark.medium
 def test_two_users_may_choose_the_same_id(ada, team, make_user, write):
     grace = make_user("grace@example.com", team)
     write(ada, team.channels.get(), "from Ada")

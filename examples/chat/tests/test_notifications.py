@@ -36,6 +36,7 @@ def pushed(postroom) -> dict[str, str]:
     return found
 
 
+@pytest.mark.medium
 def test_one_push_and_one_mail_for_a_whole_conversation(general, ada, bob, make_user, team, postroom, mailoutbox):
     grace = make_user("grace@example.com", team)
     first = say(general, ada, "@Bob, look: https://example.com/?a&b")
@@ -62,6 +63,7 @@ def test_one_push_and_one_mail_for_a_whole_conversation(general, ada, bob, make_
     assert sorted(mail.to[0] for mail in mailoutbox) == ["ada@example.com", "bob@example.com", "grace@example.com"]
 
 
+@pytest.mark.medium
 def test_who_has_just_written_hears_of_the_answers(general, ada, bob, make_user, team, postroom, mailoutbox):
     make_user("grace@example.com", team)
     say(general, bob, "Is anybody there?")
@@ -70,6 +72,7 @@ def test_who_has_just_written_hears_of_the_answers(general, ada, bob, make_user,
     assert [mail.to for mail in mailoutbox] == [["bob@example.com"]]
 
 
+@pytest.mark.medium
 def test_who_reads_it_in_time_gets_nothing(general, ada, bob, postroom, mailoutbox):
     browser = Client()
     browser.force_login(bob)
@@ -82,6 +85,7 @@ def test_who_reads_it_in_time_gets_nothing(general, ada, bob, postroom, mailoutb
     assert mailoutbox == []
 
 
+@pytest.mark.medium
 def test_what_a_script_fetches_is_not_read(general, ada, bob, postroom, mailoutbox):
     browser = Client()
     browser.force_login(bob)
@@ -99,6 +103,7 @@ def test_who_reads_it_after_the_push_gets_no_mail(general, ada, bob, postroom, m
     assert mailoutbox == []
 
 
+@pytest.mark.medium
 def test_who_has_the_chat_open_gets_the_mail_afterwards(general, ada, bob, postroom, mailoutbox):
     queue_json_publish(presence, Changes("one", came=[str(bob.pk)]))
     postroom.drain()
@@ -110,6 +115,7 @@ def test_who_has_the_chat_open_gets_the_mail_afterwards(general, ada, bob, postr
     assert len(mailoutbox) == 1
 
 
+@pytest.mark.medium
 def test_the_next_mail_goes_on_where_the_last_one_ended(general, ada, bob, postroom, mailoutbox):
     for texts in (["@bob, one."], ["Two.", "Three.", "Four.", "Five.", "@bob, six.", "Seven."]):
         for text in texts:
@@ -120,6 +126,7 @@ def test_the_next_mail_goes_on_where_the_last_one_ended(general, ada, bob, postr
     assert re.findall(r"\w+\.", mailoutbox[1].body.partition("Answer")[0]) == [*context, "six.", "Seven."]
 
 
+@pytest.mark.medium
 def test_a_mail_has_a_limit(general, ada, bob, postroom, mailoutbox, monkeypatch):
     monkeypatch.setattr("notifications.workers.LONGEST", 2)
     for text in ("@bob", "two", "three"):
@@ -129,6 +136,7 @@ def test_a_mail_has_a_limit(general, ada, bob, postroom, mailoutbox, monkeypatch
     assert "> @bob\n>\n> two\n\nThere is 1 more in the chat.\n\nAnswer" in mail.body
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("gone", ["message", "user", "member", "account"])
 def test_nobody_hears_of_what_is_gone(gone, general, ada, bob, team, postroom, mailoutbox):
     message, account = say(general, ada, "@bob"), User.objects.filter(pk=bob.pk)
@@ -152,6 +160,7 @@ def test_nobody_hears_of_what_is_gone(gone, general, ada, bob, team, postroom, m
         assert len(mailoutbox) == 1
 
 
+@pytest.mark.medium
 def test_a_worker_that_dies_sends_nothing_twice(general, ada, bob, postroom, settings):
     settings.EMAIL_BACKEND = "postroom.processors.email.EmailBackend"
     for number in range(20):
@@ -169,6 +178,7 @@ def test_a_message_that_is_not_kept_notifies_nobody(general, ada, postroom):
     assert postroom.published(push_unread) == []
 
 
+@pytest.mark.medium
 def test_the_push_leads_to_the_message_and_is_withdrawn_when_it_is_read(general, ada, bob, postroom):
     browser = Client()
     browser.force_login(bob)
@@ -193,6 +203,7 @@ def test_push_can_be_switched_off(bob):
     assert is_on(bob)
 
 
+@pytest.mark.medium
 def test_mails_can_be_switched_off(general, ada, bob, postroom, mailoutbox):
     browser = Client()
     browser.force_login(bob)

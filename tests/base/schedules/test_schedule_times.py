@@ -89,6 +89,7 @@ CLOCK_CHANGES = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("timezone", "change"), CLOCK_CHANGES)
 @given(
     seconds=st.lists(st.integers(0, 59), min_size=1, max_size=3, unique=True).map(sorted),
@@ -115,6 +116,7 @@ def test_the_recommended_spelling_of_every_hour_holds_when_clocks_change(timezon
     assert times(cron("30 9 0-23 * * *", timezone), start, 5) == times(cron("30 9 * * * *", timezone), start, 5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("every", ["5m", cron("*/5 * * * *"), cron("*/5 * * * *", timezone="Asia/Kolkata")])
 def test_what_becomes_of_missed_events(every: Any) -> None:
     now = datetime(2027, 3, 1, 10, 17, tzinfo=UTC)

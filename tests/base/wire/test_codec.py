@@ -142,6 +142,7 @@ def test_what_json_cannot_carry_is_refused(payload: Any) -> None:
         Codec(dict).encode("q", payload)
 
 
+@pytest.mark.medium
 def test_depth_without_end_is_refused() -> None:
     deep: list[Any] = []
     for _ in range(300_000):
@@ -368,6 +369,7 @@ def nested(levels: int, leaf: object = None) -> object:
     return leaf
 
 
+@pytest.mark.medium
 def test_deep_nesting_is_accepted_as_far_as_python_can_and_then_refused_clearly() -> None:
     codec = Codec(Any)
     assert codec.encode("q", nested(700)) == b"[" * 700 + b"null" + b"]" * 700

@@ -11,11 +11,11 @@ SERVERS = {"rabbitmq": "rabbit_node", "postgresql": "postgres_server", "pgbounce
 MARKS = {
     "rabbitmq": [pytest.mark.rabbitmq],
     "postgresql": [pytest.mark.postgres],
-    "pgbouncer": [pytest.mark.postgres],
+    "pgbouncer": [pytest.mark.postgres, pytest.mark.slow],
 }
 
 
-@pytest.fixture(scope="session", params=[pytest.param(name, marks=MARKS.get(name, [])) for name in SITES])
+@pytest.fixture(scope="module", params=[pytest.param(name, marks=MARKS.get(name, [])) for name in SITES])
 def shared_site(request: pytest.FixtureRequest) -> Iterator[Site]:
     server = [request.getfixturevalue(SERVERS[request.param])] if request.param in SERVERS else []
     site: Site = SITES[request.param](*server)

@@ -25,10 +25,11 @@ def test_the_next_ones_are_shown_first(broker: Broker, queue: str) -> None:
 
 def test_a_cancelled_one_never_comes(site: Site, broker: Broker, queue: str) -> None:
     cancelled, kept = event(), event()
-    broker.publish(queue, [cancelled, kept], 2, 30)
+    broker.publish(queue, [cancelled, kept], 64, 30)
     assert broker.cancel(queue, cancelled.id, running=False) is True
     assert not broker.cancel(queue, cancelled.id, running=False)
     assert not broker.cancel(queue, "unknown", running=False)
+    broker.make_due(queue, lambda message: True)
     consumer = site.consumer()
     assert ids(consumer.take(queue, 1, prefetch=10)) == [kept.id]
     eventually(lambda: not broker.peek_delayed(queue, 10), "nothing is delayed")

@@ -89,6 +89,7 @@ def test_a_request_that_is_rescheduled_can_still_be_answered(site: Site, broker:
     assert reply.result(PATIENCE).body == delivery.message.body
 
 
+@pytest.mark.medium
 def test_many_wait_at_once_without_a_thread_each(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     consumer.subscribe(queue, 100)

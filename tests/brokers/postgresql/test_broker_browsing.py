@@ -35,6 +35,7 @@ def insert(site: PostgreSQL, broker: Broker) -> Iterator[Insert]:
         yield insert
 
 
+@pytest.mark.medium
 def test_large_numbers_are_estimated(broker: Broker, queue: str, insert: Insert) -> None:
     other = queue + ".other"
     insert("events", queue, 20_000)
@@ -65,6 +66,7 @@ def test_queues_that_nobody_has_declared_are_listed(broker: Broker, queue: str, 
     assert broker.queues() == sorted([*names, "c", "d"])
 
 
+@pytest.mark.medium
 def test_commands_beside_a_transaction_that_stays_open(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """It sees all rows that are deleted meanwhile, so they stay in the tables."""
     broker.publish(queue, messages(100), 0, 30)
@@ -116,6 +118,7 @@ def test_a_requeued_letter_with_a_key_goes_to_the_events_of_its_key(broker: Brok
     assert len(sent) == 1
 
 
+@pytest.mark.medium
 def test_an_event_is_either_cancelled_or_delivered(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(300), 0, 30)
     consumer = site.consumer()
@@ -140,6 +143,7 @@ def test_an_event_is_either_cancelled_or_delivered(site: PostgreSQL, broker: Bro
     assert cancelled
 
 
+@pytest.mark.medium
 def test_each_event_is_delivered_or_purged_or_moved(site: PostgreSQL, broker: Broker, queue: str) -> None:
     published = 0
     delivered: list[str] = []

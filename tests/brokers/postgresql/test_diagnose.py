@@ -29,6 +29,7 @@ def without_timeouts(site: PostgreSQL, **parameters: str) -> psycopg.Connection:
     return psycopg.connect(site.url, options=options, **parameters)
 
 
+@pytest.mark.medium
 def test_transactions_that_stay_open(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +82,7 @@ def test_a_quoted_identifier_unmasks_no_value(
     assert f'last query: SELECT txid_current() AS "{name}", ?, ? AS b)' in text
 
 
+@pytest.mark.medium
 def test_a_database_that_refuses_writes(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.publish(queue, messages(1), 0, 30)
     assert hazards(broker) == ""
@@ -108,6 +110,7 @@ def test_a_server_with_few_connections_left(broker: Broker, monkeypatch: pytest.
     assert "of 100 connections are in use" in told(broker)
 
 
+@pytest.mark.medium
 def test_a_role_that_is_named_like_the_schema(site: PostgreSQL, queue: str) -> None:
     warning = "warning the role postroom creates its tables in the schema postroom"
     assert "creates its tables" not in told(site.broker())

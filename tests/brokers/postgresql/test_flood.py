@@ -60,6 +60,7 @@ def test_events_and_pauses_arrive_while_nobody_listens(site, broker, queue, crow
         consumer.wait_paused(queue)
 
 
+@pytest.mark.medium
 def test_consumers_listen_again_after_the_flood(site, broker, queue, crowd, switches, monkeypatch):
     monkeypatch.setattr(flood, "POLLING_PERIOD", 1.0)
     eventually(lambda: switches or send_flood(site))
@@ -67,6 +68,7 @@ def test_consumers_listen_again_after_the_flood(site, broker, queue, crowd, swit
     assert_delivered(broker, queue, crowd)
 
 
+@pytest.mark.medium
 def test_a_consumer_listens_if_one_of_its_queues_has_few_consumers(site, broker, queue, crowd, switches, monkeypatch):
     monkeypatch.setattr(flood, "POLLING_PERIOD", 3600.0)
     send_flood(site)
@@ -76,6 +78,7 @@ def test_a_consumer_listens_if_one_of_its_queues_has_few_consumers(site, broker,
     assert_delivered(broker, own, crowd)
 
 
+@pytest.mark.medium
 def test_each_consumer_polls_at_its_own_phase(site, crowd, switches, monkeypatch):
     """This compares the scheduled times, because a busy machine would scatter the actual ones anyway."""
     scheduled = defaultdict(list)

@@ -65,6 +65,7 @@ def test_a_wrong_url_is_refused(url: str, told: str) -> None:
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.medium
 def test_without_psycopg_the_error_says_how_to_install_it() -> None:
     program = """
 import sys
@@ -86,6 +87,7 @@ def database(postgres_server: Postgres) -> Iterator[str]:
     postgres_server.drop(name)
 
 
+@pytest.mark.medium
 def test_processes_that_start_together_make_the_tables_once(postgres_server: Postgres, database: str) -> None:
     brokers = [connect(postgres_server.address(database)) for _ in range(12)]
     with ThreadPoolExecutor(len(brokers)) as pool:
@@ -94,6 +96,7 @@ def test_processes_that_start_together_make_the_tables_once(postgres_server: Pos
         broker.close()
 
 
+@pytest.mark.medium
 def test_a_role_without_rights_is_told_what_to_run(postgres_server: Postgres, database: str) -> None:
     for role in (first := f"{database}-1", second := f"{database}-2"):
         postgres_server.create_role(role)
@@ -132,6 +135,7 @@ def test_tables_of_a_newer_version_are_used_unless_they_are_too_new(postgres_ser
         broker.close()
 
 
+@pytest.mark.medium
 def test_tables_that_somebody_has_emptied_are_used_again(postgres_server: Postgres, database: str) -> None:
     url = postgres_server.address(database)
     first = connect(url)
@@ -149,6 +153,7 @@ def test_tables_that_somebody_has_emptied_are_used_again(postgres_server: Postgr
     second.close()
 
 
+@pytest.mark.medium
 def test_an_upgrade_waits_for_no_transaction(
     postgres_server: Postgres, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +177,7 @@ def test_an_upgrade_waits_for_no_transaction(
     new.close()
 
 
+@pytest.mark.medium
 def test_a_secrets_file_is_read_for_each_connection(tmp_path: Path, postgres_server: Postgres, database: str) -> None:
     secrets = tmp_path / "secrets"
     secrets.write_text("[secrets]\nrabbitmq_password = x\n")
@@ -183,6 +189,7 @@ def test_a_secrets_file_is_read_for_each_connection(tmp_path: Path, postgres_ser
     broker.close()
 
 
+@pytest.mark.medium
 def test_a_fork_does_not_keep_its_parents_connection(
     tmp_path: Path, postgres_server: Postgres, database: str
 ) -> None:

@@ -26,6 +26,7 @@ def latin1(request: pytest.FixtureRequest, postgres_server) -> Iterator[Site]:
     postgres_server.drop(name)
 
 
+@pytest.mark.medium
 def test_headers_keep_every_character_in_any_encoding(latin1: Site, queue: str) -> None:
     broker, consumer = latin1.broker(), latin1.consumer()
     broker.publish(queue, [message(1, price="5 €")], 0, 30)
@@ -38,6 +39,7 @@ def test_headers_keep_every_character_in_any_encoding(latin1: Site, queue: str) 
     assert [letter.headers for letter in letters(broker, queue)] == [{"reason": "🙁"}]
 
 
+@pytest.mark.medium
 def test_an_event_whose_retry_is_refused_stays_in_hand(latin1: Site, queue: str) -> None:
     """Its id is too large for the index of delayed events. The other changes of the same turn are made."""
     broker, consumer = latin1.broker(), latin1.consumer()

@@ -43,6 +43,7 @@ def test_the_error_has_what_an_administrator_must_run(
     assert ids(site.consumer().take(queue, 1)) == ids(sent)
 
 
+@pytest.mark.medium
 def test_a_role_that_may_only_change_rows_uses_the_tables_of_another(
     site: Site, database: str, queue: str, postgres_server: Postgres
 ) -> None:
@@ -61,6 +62,7 @@ def test_a_role_that_may_only_change_rows_uses_the_tables_of_another(
     assert ids(consumer.next(queue, 1)) == [sent[1].id]
 
 
+@pytest.mark.medium
 def test_a_role_that_may_delete_nothing_hears_of_it_when_it_reads_a_stream(
     site: Site, database: str, postgres_server: Postgres
 ) -> None:

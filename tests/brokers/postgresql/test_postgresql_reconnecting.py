@@ -37,6 +37,7 @@ def remote(site: PostgreSQL, proxy: Proxy) -> Iterator[Site]:
     remote.end()
 
 
+@pytest.mark.medium
 def test_a_session_that_reconnects_keeps_its_keys_and_loses_the_rest(
     site: PostgreSQL, remote: Site, proxy: Proxy, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +63,7 @@ def test_a_session_that_reconnects_keeps_its_keys_and_loses_the_rest(
     assert ids(rival.next(queue, 1)) == [keyed[1].id]
 
 
+@pytest.mark.medium
 def test_a_session_that_has_unsubscribed_keeps_what_it_holds(
     remote: Site, proxy: Proxy, broker: Broker, queue: str
 ) -> None:
@@ -76,6 +78,7 @@ def test_a_session_that_has_unsubscribed_keeps_what_it_holds(
     assert ids(holder.next(queue, 1)) == ids(sent)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("keyed", [False, True])
 def test_a_silent_connection_is_given_up(
     remote: Site, proxy: Proxy, broker: Broker, queue: str, keyed: bool, monkeypatch: pytest.MonkeyPatch
@@ -108,6 +111,7 @@ def test_a_session_that_has_worked_outlasts_a_refused_login(
     assert ids(consumer.next(queue, 1)) == ids(sent)
 
 
+@pytest.mark.medium
 def test_only_a_crash_rewinds_the_database(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(2), 0, 30)
     consumer = site.consumer()
@@ -119,6 +123,7 @@ def test_only_a_crash_rewinds_the_database(site: PostgreSQL, broker: Broker, que
         assert consumer.rewinds == rewinds
 
 
+@pytest.mark.medium
 def test_keys_wait_after_a_crash_until_their_former_consumers_have_stopped(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +175,7 @@ def _port(pooler: PgBouncer) -> int | None:
         return None
 
 
+@pytest.mark.medium
 def test_older_files_of_a_stopped_server_rewind_the_database(postgres_installed: None) -> None:
     """They have a valid epoch, because the server was stopped cleanly when they were copied."""
     with Postgres() as server:
@@ -190,6 +196,7 @@ def test_older_files_of_a_stopped_server_rewind_the_database(postgres_installed:
         site.close()
 
 
+@pytest.mark.medium
 def test_all_sequences_work_after_a_failover_that_follows_their_creation(postgres_installed: None) -> None:
     with Postgres() as primary, Replica(primary) as replica:
         primary.execute(schema.upgrade("postroom"))

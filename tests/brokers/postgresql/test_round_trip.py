@@ -39,6 +39,7 @@ def test_no_timeout_of_the_role_applies(site: PostgreSQL, bouncer: PgBouncer, po
     assert found == dict.fromkeys(timeouts, "0") | {"lock_timeout": "1min"}
 
 
+@pytest.mark.medium
 def test_nothing_is_locked_before_the_transaction_is_complete(site: PostgreSQL, connection: Connection) -> None:
     """A process may be stopped at any moment, and then keeps its locks."""
     with connection.round_trip() as trip, psycopg.connect(site.server.address(site.database)) as other:
@@ -81,6 +82,7 @@ def test_what_is_interrupted_is_not_committed(site: PostgreSQL, connection: Conn
         other.close()
 
 
+@pytest.mark.medium
 def test_results_can_be_asked_for_in_between(connection: Connection) -> None:
     with connection.round_trip() as trip:
         first = trip.execute("SELECT 1")

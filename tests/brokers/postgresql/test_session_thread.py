@@ -19,6 +19,7 @@ def no_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("no_looks")
 def test_a_short_delay_ends_in_time(site: PostgreSQL, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
@@ -31,6 +32,7 @@ def test_a_short_delay_ends_in_time(site: PostgreSQL, broker: Broker, queue: str
     assert ids(consumer.next(queue, 1)) == [first.message.id]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("cause", ["lock", "late commit"])
 def test_an_overdue_event_becomes_ready_while_others_keep_falling_due(
     site: PostgreSQL, broker: Broker, queue: str, cause: str, monkeypatch: pytest.MonkeyPatch
@@ -53,6 +55,7 @@ def test_an_overdue_event_becomes_ready_while_others_keep_falling_due(
     assert any(ids(consumer.next(queue, 1)) == ["overdue"] for _ in range(40))
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("no_looks")
 def test_claims_that_were_given_back_follow_one_another(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(8), 0, 30)
@@ -63,6 +66,7 @@ def test_claims_that_were_given_back_follow_one_another(site: PostgreSQL, broker
     assert ids(site.consumer().take(queue, 8, prefetch=20)) == ids(sent)
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("no_looks")
 def test_a_consumer_that_keeps_up_gets_late_events_and_bursts_once_and_in_order(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
@@ -96,6 +100,7 @@ def test_a_consumer_that_keeps_up_gets_late_events_and_bursts_once_and_in_order(
     assert broker.figures(queue).in_hand == 4
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("no_looks")
 def test_notifications_of_other_programs_do_no_harm(site: PostgreSQL, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
@@ -106,6 +111,7 @@ def test_notifications_of_other_programs_do_no_harm(site: PostgreSQL, broker: Br
     assert ids(consumer.next(queue, 1)) == [event.id]
 
 
+@pytest.mark.medium
 def test_a_table_that_was_locked_for_long_costs_nobody_its_events(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +142,7 @@ def test_a_cancelled_event_leaves_no_claim_behind(site: PostgreSQL, broker: Brok
         eventually(lambda: not connection.execute("SELECT FROM postroom.claims").fetchall(), "no claim is left")
 
 
+@pytest.mark.medium
 def test_the_rows_of_an_open_import_are_not_read_again_and_again(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +173,7 @@ def test_the_rows_of_an_open_import_are_not_read_again_and_again(
     assert len(site.consumer().take(queue, rows)) == rows
 
 
+@pytest.mark.medium
 def test_a_look_finds_events_that_nobody_has_announced(
     site: PostgreSQL, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,6 +192,7 @@ def test_a_look_finds_events_that_nobody_has_announced(
             assert ids(consumer.next(queue, 1)) == [name]
 
 
+@pytest.mark.medium
 def test_expired_replies_beyond_one_batch_are_deleted_soon(site: PostgreSQL, broker: Broker, queue: str) -> None:
     broker.declare(queue)
     site.server.execute(

@@ -41,6 +41,7 @@ def wait_for_cleanup(broker, name):
         read_now(broker.reader(name, 0), 1)
 
 
+@pytest.mark.medium
 def test_what_is_committed_late_comes_late_and_to_everybody(site: PostgreSQL, broker: Broker) -> None:
     name = stream()
     start = broker.newest(name).offset + 1
@@ -59,6 +60,7 @@ def test_what_is_committed_late_comes_late_and_to_everybody(site: PostgreSQL, br
     assert read_now(site.broker().reader(name, start), 6) == expected
 
 
+@pytest.mark.medium
 def test_a_publish_wakes_readers(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "POLL_INTERVAL", 1000.0)
     name = stream()
@@ -74,6 +76,7 @@ def test_a_publish_wakes_readers(broker: Broker, monkeypatch: pytest.MonkeyPatch
     asyncio.run(follow())
 
 
+@pytest.mark.medium
 def test_a_plain_insert_is_found(site: PostgreSQL, broker: Broker) -> None:
     name = stream()
     reader = broker.reader(name, broker.newest(name).offset + 1)
@@ -88,6 +91,7 @@ def test_a_plain_insert_is_found(site: PostgreSQL, broker: Broker) -> None:
     asyncio.run(follow())
 
 
+@pytest.mark.medium
 def test_a_reader_says_since_when_the_server_is_away(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +119,7 @@ def test_a_reader_says_since_when_the_server_is_away(
     asyncio.run(follow())
 
 
+@pytest.mark.medium
 def test_a_reader_leaves_a_connection_that_hangs(site, broker, monkeypatch, caplog):
     monkeypatch.setattr(Link, "timeout", 1.0)
     name, sent = stream(), messages(1)
@@ -139,6 +144,7 @@ def test_a_mistake_in_the_url_is_raised(site: PostgreSQL) -> None:
     broker.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("then", [3, 40])
 def test_who_reads_an_emptied_stream_hears_of_it(site: PostgreSQL, broker: Broker, then: int) -> None:
     name = stream()
@@ -153,6 +159,7 @@ def test_who_reads_an_emptied_stream_hears_of_it(site: PostgreSQL, broker: Broke
     assert len(read_now(broker.reader(name, 0), then)) == then
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("then", [3, 40])
 def test_a_reader_of_recent_entries_that_has_found_none_follows_an_emptied_stream(site, broker, then):
     name, other, old = stream(), stream(), messages(20)
@@ -174,6 +181,7 @@ def test_a_reader_of_recent_entries_that_has_found_none_follows_an_emptied_strea
     assert read_now(reader, 1) == [each.id for each in sent]
 
 
+@pytest.mark.medium
 def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
     """It gives their offsets to new ones."""
     name = stream()
@@ -207,6 +215,7 @@ def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
         site.close()
 
 
+@pytest.mark.medium
 def test_a_restored_dump_repeats_and_misses_nothing(site: PostgreSQL, broker: Broker) -> None:
     """The other server has lower transaction numbers than those in the tables, and comes to these later."""
     name = stream()
@@ -235,6 +244,7 @@ def test_a_restored_dump_repeats_and_misses_nothing(site: PostgreSQL, broker: Br
         restored.end()
 
 
+@pytest.mark.medium
 def test_old_entries_are_deleted_and_offsets_go_on(site: PostgreSQL, broker: Broker) -> None:
     name = stream()
     start = broker.newest(name).offset
@@ -259,6 +269,7 @@ def test_old_entries_are_deleted_and_offsets_go_on(site: PostgreSQL, broker: Bro
     assert read_now(reader, 1) == [more[0].id]
 
 
+@pytest.mark.medium
 def test_the_oldest_entries_go_when_a_stream_is_too_large(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +285,7 @@ def test_the_oldest_entries_go_when_a_stream_is_too_large(
     assert len(read_now(broker.reader(recent, 0), 1)) == 1
 
 
+@pytest.mark.medium
 def test_a_stream_grows_quickly_from_nothing(broker: Broker) -> None:
     """For the planner the tables are empty for a minute. If it read all entries for each one, this took minutes."""
     name = stream()

@@ -24,6 +24,7 @@ def problems(broker: Broker) -> list[str]:
     return [finding.what for finding in broker.diagnose() if finding.about == "tables" and finding.level != "ok"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE)
 def test_unreachable_events_are_reported_and_handed_out(
     site: PostgreSQL, broker: Broker, queue: str, damage: str
@@ -41,6 +42,7 @@ def test_unreachable_events_are_reported_and_handed_out(
     assert problems(broker) == []
 
 
+@pytest.mark.medium
 def test_a_consumer_that_is_running_sweeps_again(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -57,6 +59,7 @@ def test_a_consumer_that_is_running_sweeps_again(
         assert ids(consumer.next(queue, 1)) == [f"copy {seq}"]
 
 
+@pytest.mark.medium
 def test_a_sweep_leaves_healthy_tables_alone(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """Events are in hand, given back, committed late, not committed, and waiting."""
     insert = "INSERT INTO postroom.events (lane, body) VALUES (%s, '')"
@@ -75,6 +78,7 @@ def test_a_sweep_leaves_healthy_tables_alone(site: PostgreSQL, broker: Broker, q
         assert problems(broker) == []
 
 
+@pytest.mark.medium
 def test_a_restored_row_is_not_handed_out_again_when_the_server_reaches_its_transaction_id(
     site: PostgreSQL, broker: Broker, queue: str
 ) -> None:

@@ -231,6 +231,7 @@ def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         site.end()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("scene", "row"),
     [*(("direct", row) for row in ROWS), ("pooled", "buried_event"), ("pooled", "event_with_a_key")],
@@ -253,6 +254,7 @@ def test_a_locked_row_holds_up_only_its_own_event(scene: Scene, row: str, monkey
     eventually(ended, "it goes on after the lock has ended")
 
 
+@pytest.mark.medium
 def test_too_many_postponed_events_stop_only_their_queue(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -269,6 +271,7 @@ def test_too_many_postponed_events_stop_only_their_queue(
     scene.consumer.next(scene.queue, 4)
 
 
+@pytest.mark.medium
 def test_a_postponed_burial_fails_with_the_connection(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     burial = scene.pool.submit(scene.consumer.bury, delivery := scene.locked_delivery(), {})
     eventually(lambda: "has locked the row of a finished event" in caplog.text, "it is postponed")
@@ -277,6 +280,7 @@ def test_a_postponed_burial_fails_with_the_connection(scene: Scene, caplog: pyte
     assert ids(scene.consumer.next(scene.queue, 1)) == ids([delivery])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("table", ["sessions", "claims", "positions", "subscriptions"])
 def test_whoever_locks_a_row_that_consumers_share_is_named(
     scene: Scene, table: str, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ def postroom(stage: Stage, *words: str) -> str:
     return stage.log(command)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("arguments", [None, {"x-queue-type": "classic"}, QUORUM])
 def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: dict[str, str] | None) -> None:
     publish_the_old_way(
@@ -78,6 +79,7 @@ def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: di
     assert stage.broker.figures("plain").dead == 1
 
 
+@pytest.mark.medium
 @either_form
 def test_a_consumer_declares_a_deleted_queue_as_it_was(stage: Stage, arguments: dict[str, str] | None) -> None:
     publish_the_old_way(stage, {"n": "before"}, arguments=arguments)
@@ -89,6 +91,7 @@ def test_a_consumer_declares_a_deleted_queue_as_it_was(stage: Stage, arguments: 
     stage.until(lambda: "after" in stage.ns())
 
 
+@pytest.mark.medium
 @either_form
 def test_a_publisher_declares_a_deleted_queue_as_it_was(stage: Stage, arguments: dict[str, str] | None) -> None:
     publish_the_old_way(stage, arguments=arguments)
@@ -102,6 +105,7 @@ def test_a_publisher_declares_a_deleted_queue_as_it_was(stage: Stage, arguments:
     stage.until(lambda: stage.broker.figures("plain").ready == 2)
 
 
+@pytest.mark.medium
 @either_form
 def test_an_event_that_kills_its_consumer_is_buried_and_no_other(
     stage: Stage, arguments: dict[str, str] | None
@@ -111,12 +115,13 @@ def test_an_event_that_kills_its_consumer_is_buried_and_no_other(
         assert stage.ns("begin").count("bad") <= MAX_RUNS, stage.log()
         consumer = stage.consumer("--queue", "plain")
         stage.until(lambda: consumer.poll() is not None or stage.dead("plain"))  # noqa: B023
-    stage.until(lambda: set(stage.ns()) == set(range(20)))
+    stage.until(lambda: set(stage.ns()) == set(range(20)) and stage.dead("plain"))
     assert list(stage.reasons("plain").values()) == [
         "it killed 2 executors; the last ended together with its consumer"
     ]
 
 
+@pytest.mark.medium
 def test_events_that_were_returned_run_once_and_are_no_suspects(stage: Stage) -> None:
     publish_the_old_way(stage, *({"n": n} for n in range(20)))
     for _ in range(3):
@@ -129,6 +134,7 @@ def test_events_that_were_returned_run_once_and_are_no_suspects(stage: Stage) ->
     assert stage.empty("plain")
 
 
+@pytest.mark.medium
 def test_its_events_move_to_another_broker(stage: Stage) -> None:
     publish_the_old_way(stage, *({"n": n} for n in range(20)))
     new = Stage(stage.folder, f"sqlite:///{stage.folder}/new.db")
@@ -138,6 +144,7 @@ def test_its_events_move_to_another_broker(stage: Stage) -> None:
     new.end()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("arguments", "form", "flags"), [(None, "classic", ["--if-empty", "plain"]), (QUORUM, "quorum", ["plain"])]
 )
@@ -163,6 +170,7 @@ def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(
     assert "queue plain: it is a" not in postroom(stage, "doctor")
 
 
+@pytest.mark.medium
 def test_a_worker_that_may_not_declare_it_still_buries_a_killer(stage: Stage, rabbit_node: RabbitNode) -> None:
     publish_the_old_way(stage, {"do": "kill all", "n": "bad"})
     postroom(stage, "declare", "plain")

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.rabbitmq
 SLOW_DISK = "sys:suspend(ra_log_wal), spawn(fun() -> timer:sleep(300), sys:resume(ra_log_wal) end), ok"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("state", [EventState.READY, EventState.DEAD])
 def test_events_can_be_browsed_again_at_once_although_the_disk_is_slow(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch, state: EventState
@@ -46,6 +47,7 @@ def test_events_can_be_browsed_again_at_once_although_the_disk_is_slow(
     assert ids(seen) == ids(sent) * 2
 
 
+@pytest.mark.medium
 def test_what_an_interrupted_move_has_moved_is_gone_although_the_disk_is_slow(rabbit_node: RabbitNode) -> None:
     queue, moved = new_queue(), []
 
@@ -82,6 +84,7 @@ def suspend_for_next_count(node: RabbitNode, queue: str, monkeypatch: pytest.Mon
     return counted
 
 
+@pytest.mark.medium
 def test_a_delayed_event_is_cancelled_although_its_queue_answers_late(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +97,7 @@ def test_a_delayed_event_is_cancelled_although_its_queue_answers_late(
     assert counted[0].message_count == 0
 
 
+@pytest.mark.medium
 def test_a_consumer_sees_another_although_their_queue_answers_late(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +112,7 @@ def test_a_consumer_sees_another_although_their_queue_answers_late(
     assert counted[0].consumer_count == 0
 
 
+@pytest.mark.medium
 def test_a_busy_channel_is_not_mistaken_for_a_queue_that_answers_late(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,6 +135,7 @@ def test_a_busy_channel_is_not_mistaken_for_a_queue_that_answers_late(
     assert len(asked) < 45  # On a busy machine, some replies really are late.
 
 
+@pytest.mark.medium
 def test_a_slow_network_is_not_mistaken_for_a_queue_that_answers_late(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +151,7 @@ def test_a_slow_network_is_not_mistaken_for_a_queue_that_answers_late(
             assert time.monotonic() - began < PATIENCE
 
 
+@pytest.mark.medium
 def test_a_move_deletes_cancelled_events_and_keeps_dead_letters(rabbit_vhost: str) -> None:
     queue, sent, moved = new_queue(), messages(3), {False: [], True: []}
     with closing(connect(rabbit_vhost)) as broker:

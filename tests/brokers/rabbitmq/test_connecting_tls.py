@@ -130,6 +130,7 @@ def site(
     its.end()
 
 
+@pytest.mark.medium
 def test_who_is_not_trusted_is_refused_with_the_reason(site: Site) -> None:
     cases = (
         (site.url(site.second.ca), "its certificate is not trusted"),
@@ -145,6 +146,7 @@ def test_who_is_not_trusted_is_refused_with_the_reason(site: Site) -> None:
     RabbitMQBroker(site.url(site.first.ca), None).declare("q")
 
 
+@pytest.mark.medium
 def test_certificates_of_rabbitmqs_own_guide_are_trusted(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """By the broker's connections and by those to its management API, also where Python is as strict as from 3.13
     on."""
@@ -190,6 +192,7 @@ def management(authority: Authority) -> Iterator[str]:
     server.server_close()
 
 
+@pytest.mark.medium
 def test_renewed_certificates_are_taken_up(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """The server's first, then the authority's, as it happens; no process is started again."""
     ours = site.folder / "ours.pem"

@@ -59,6 +59,7 @@ def command(node: RabbitNode, folder: Path, *words: str, management: str) -> "su
     return forked.run(["-m", "postroom", *words], folder, environment)
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("steady_rates")
 def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, broker: Broker) -> None:
     publish(broker, "counted", 2000)  # enough for several samples, which the rate needs
@@ -78,6 +79,7 @@ def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, br
     connection.close()
 
 
+@pytest.mark.medium
 def test_numbers_that_may_be_old_come_from_the_samples(node: RabbitNode, broker: Broker) -> None:
     publish(broker, "sampled", 7)
     broker.add_dead("sampled", [Message(new_id(), b"{}", {}, time.time())])
@@ -94,6 +96,7 @@ def test_numbers_that_may_be_old_come_from_the_samples(node: RabbitNode, broker:
     assert not figures().paused
 
 
+@pytest.mark.medium
 def test_the_queues_are_known_without_an_application(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     publish(broker, "known", 3)
     pika_connection = pika.BlockingConnection(pika.URLParameters(node.url))
@@ -109,6 +112,7 @@ def test_the_queues_are_known_without_an_application(node: RabbitNode, broker: B
     assert "did you mean 'known'" in wrong.stderr
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("url", "says"),
     [("http://127.0.0.1:1", "does not answer"), ("http://guest:wrong@127.0.0.1:{port}", "refuses user 'guest'")],
@@ -128,6 +132,7 @@ def test_without_an_answer_amqp_must_do(
     assert "wrong" not in shown.stderr + doctor.stdout
 
 
+@pytest.mark.medium
 def test_it_is_asked_again_after_a_failure(
     node: RabbitNode, broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -146,12 +151,14 @@ def test_it_is_asked_again_after_a_failure(
     proxy.close()
 
 
+@pytest.mark.medium
 def test_the_doctor_tells_that_it_answers(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     publish(broker, "looked-at", 1)
     told = command(node, tmp_path, "doctor", management=node.management_url).stdout
     assert f"ok       management: {node.management_url} answers, and lists" in told
 
 
+@pytest.mark.medium
 def test_a_404_is_not_an_empty_list(node: RabbitNode) -> None:
     elsewhere = connect(f"{node.url.rpartition('/')[0]}/missing", None, node.management_url)
     (finding,) = [each for each in elsewhere.diagnose() if each.about == "management"]
@@ -160,12 +167,14 @@ def test_a_404_is_not_an_empty_list(node: RabbitNode) -> None:
     assert "answers 404" in finding.what
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("url", ["mq1:15672", "amqp://mq1", "http://", "http://mq1:port", "http://mq1/?x=1"])
 def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
     with pytest.raises(SettingsError, match="the setting management"):
         connect("amqp://app@mq1", None, url)
 
 
+@pytest.mark.medium
 def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ does not compare arguments that it does not know, and says nothing of policies."""
     broker.declare("hidden")
@@ -188,6 +197,7 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
     connection.close()
 
 
+@pytest.mark.medium
 def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """A policy for all queues, as many companies have one, reaches the delay queues and the shards too."""
     node.evaluate("application:set_env(rabbit, quorum_tick_interval, 1000)")  # for the queues that follow
@@ -223,6 +233,7 @@ def rabbit_version(node: RabbitNode) -> tuple[int, ...]:
     return tuple(int(number) for number in node.evaluate("rabbit:product_version()").strip('"').split(".")[:2])
 
 
+@pytest.mark.medium
 def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ leaves it so if its only node is killed while it creates the queue."""
     with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
@@ -241,6 +252,7 @@ def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Pa
     assert broker.figures("cut-off").dead == 1
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("steady_rates")
 def test_shards_and_urgent_queues_count_for_in_hand_and_rate(node: RabbitNode, broker: Broker) -> None:
     broker.declare("spread")

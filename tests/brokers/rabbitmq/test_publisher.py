@@ -90,6 +90,7 @@ def whole(broker: RabbitMQBroker, queue: str, sent: list[Message]) -> bool:
     return sorted(each.id for each in found) == sorted(each.id for each in sent)
 
 
+@pytest.mark.medium
 def test_threads_do_not_write_into_each_other(broker: RabbitMQBroker, queue: str) -> None:
     queues = [queue, f"{queue}-b", f"{queue}-c"]
     sizes = (0, 1, 300, 5000, 131_064, 131_065, 300_000)
@@ -106,6 +107,7 @@ def test_threads_do_not_write_into_each_other(broker: RabbitMQBroker, queue: str
     assert all(whole(broker, name, sent[name]) for name in queues)
 
 
+@pytest.mark.medium
 def test_each_thread_keeps_its_order_over_many_windows(broker: RabbitMQBroker, queue: str) -> None:
     sent = [[message(b"%d" % number) for number in range(3500)] for _ in range(3)]
     together(3, lambda number: broker.publish(queue, sent[number], 0, 20))
@@ -116,6 +118,7 @@ def test_each_thread_keeps_its_order_over_many_windows(broker: RabbitMQBroker, q
         assert [each for each in found if each in wanted] == [each.id for each in mine]
 
 
+@pytest.mark.medium
 def test_what_the_socket_does_not_take_at_once_follows(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,6 +141,7 @@ def test_what_the_socket_does_not_take_at_once_follows(
     assert whole(broker, queue, sent)
 
 
+@pytest.mark.medium
 def test_a_fork_while_other_threads_write(broker: RabbitMQBroker, queue: str) -> None:
     stop = threading.Event()
     counts = [0] * 4
@@ -169,6 +173,7 @@ def test_a_fork_while_other_threads_write(broker: RabbitMQBroker, queue: str) ->
     assert broker.purge(queue) == sum(counts) + 10
 
 
+@pytest.mark.medium
 def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, queue: str) -> None:
     confirmed: list[str] = []
     unsure: list[str] = []
@@ -203,6 +208,7 @@ def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, que
     assert set(confirmed) <= found <= set(confirmed) | set(unsure)
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_exceptions_from_outside_amid_publishing(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
@@ -254,6 +260,7 @@ def test_exceptions_from_outside_amid_publishing(
     assert set(confirmed) <= found
 
 
+@pytest.mark.medium
 def test_the_first_publish_after_a_reset_while_idle(distant: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
     for _ in range(5):
         distant.publish(queue, [message()], 0, 30)
@@ -264,6 +271,7 @@ def test_the_first_publish_after_a_reset_while_idle(distant: RabbitMQBroker, pro
     assert distant.purge(queue) == 10
 
 
+@pytest.mark.medium
 def test_the_first_publish_after_the_connection_died_in_silence(
     distant: RabbitMQBroker, proxy: Proxy, queue: str
 ) -> None:
@@ -277,6 +285,7 @@ def test_the_first_publish_after_the_connection_died_in_silence(
     assert distant.purge(queue) == 2
 
 
+@pytest.mark.medium
 def test_publishes_that_a_dead_connection_took_none_of_go_out_by_the_next(broker: RabbitMQBroker, queue: str) -> None:
     """They waited for the end of an alarm, and are written together before the loss is noticed."""
     broker.publish(queue, [message()], 0, 30)
@@ -306,6 +315,7 @@ def test_publishes_that_a_dead_connection_took_none_of_go_out_by_the_next(broker
     assert broker.purge(queue) == 17
 
 
+@pytest.mark.medium
 def test_a_publish_into_a_dead_connection_is_unknown_in_time(
     distant: RabbitMQBroker, proxy: Proxy, queue: str
 ) -> None:
@@ -318,6 +328,7 @@ def test_a_publish_into_a_dead_connection_is_unknown_in_time(
     assert time.monotonic() - started < 5
 
 
+@pytest.mark.medium
 def test_a_full_queue_refuses_and_the_error_names_which(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str
 ) -> None:
@@ -337,6 +348,7 @@ def test_a_full_queue_refuses_and_the_error_names_which(
     assert {each.id for each in broker.peek(queue, 1100)} == {each.id for each in sent} - set(refused)
 
 
+@pytest.mark.medium
 def test_queues_beyond_the_channels_take_turns(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -359,6 +371,7 @@ def test_queues_beyond_the_channels_take_turns(
     assert [broker.purge(name) for name in names] == [4] * 12
 
 
+@pytest.mark.medium
 def test_threads_write_by_tls_as_well(rabbit_node: RabbitNode, queue: str, tmp_path: Path) -> None:
     subprocess.run(
         [

@@ -130,6 +130,7 @@ async def eventually(condition: Callable[[], bool]) -> None:
 # Without a broker
 
 
+@pytest.mark.medium
 def test_headers_travel_as_they_are() -> None:
     headers: Headers = {"a": "ä", "b": True, "c": -(2**63), "d": 1.25, "e": "x" * 70_000, "": 0}
     sent = Message("id", b"[]", headers, 1795507347.25)
@@ -160,6 +161,7 @@ def test_foreign_properties_become_what_headers_may_be() -> None:
     assert abs(received.published - time.time()) < PATIENCE
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "garbage", [b"", b"\xff\xff", b"\x20\x00\xff\xff\xff\xff", b"\x20\x00\x00\x00\x00\x03\x01aZ"]
 )
@@ -168,6 +170,7 @@ def test_properties_that_make_no_sense_count_as_absent(garbage: bytes) -> None:
     assert (received.headers, received.body, returns) == ({}, b"body", 0)
 
 
+@pytest.mark.medium
 def test_what_amqp_cannot_carry_is_refused_with_a_reason() -> None:
     for headers, word in (({"a": 2**63}, "64 bits"), ({"n" * 256: 1}, "255 bytes"), ({"CC": "a"}, "reserved")):
         with pytest.raises(ValueError, match=word):
@@ -178,12 +181,14 @@ def test_what_amqp_cannot_carry_is_refused_with_a_reason() -> None:
     assert messages.decode(shortened, b"")[0].headers["b"] == "y"
 
 
+@pytest.mark.medium
 def test_tables_are_read_by_pika() -> None:
     pika_data: Any = importlib.import_module("pika.data")
     encoded = tables.encode({"a": "b", "c": 2**40, "d": True})
     assert pika_data.decode_table(encoded, 0)[0] == {"a": "b", "c": 2**40, "d": True}
 
 
+@pytest.mark.medium
 def test_a_burial_is_not_stopped_by_a_strangers_headers() -> None:
     strange: dict[str, str | int | float | bool] = {f"h{number}": "x" * 20 for number in range(10_000)}
     message = Message("id", b"{}", strange, 0.0)
@@ -192,6 +197,7 @@ def test_a_burial_is_not_stopped_by_a_strangers_headers() -> None:
     assert str(kept.headers["postroom-reason"]).startswith("yyy")
 
 
+@pytest.mark.medium
 def test_urls() -> None:
     parsed = address.parse("amqp://ada%40x:p@one,two:5673,[::1]:7/my%2Fhost")
     assert parsed == address.Address((("one", 5672), ("two", 5673), ("::1", 7)), "ada@x", "my/host", None, 15)
@@ -211,6 +217,7 @@ def test_urls() -> None:
             address.parse(wrong)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("text", ["correct-hörse\r\n", "[secrets]\r\nrabbitmq_password = correct-hörse\r\n"])
 def test_a_secrets_file_may_come_from_windows(tmp_path: Path, encoding: str, text: str) -> None:
@@ -219,6 +226,7 @@ def test_a_secrets_file_may_come_from_windows(tmp_path: Path, encoding: str, tex
     assert list(address.passwords("amqp://app@mq1", str(file))) == ["correct-hörse"]
 
 
+@pytest.mark.medium
 def test_acks_go_together_where_they_can() -> None:
     acks = Acks()
     acks.delivered([1, 2, 3])
@@ -237,6 +245,7 @@ def test_acks_go_together_where_they_can() -> None:
     assert (acks.in_hand, acks.unsent, acks.next_due()) == (0, 0, None)
 
 
+@pytest.mark.medium
 def test_the_way_through_the_ladder() -> None:
     assert delays.route("a.b", 0.01) == delays.route("a.b", 1)
     exchange, key = delays.route("a.b", 5)
@@ -250,6 +259,7 @@ def test_the_way_through_the_ladder() -> None:
 # Publishing
 
 
+@pytest.mark.medium
 def test_any_amqp_program_can_read_a_publication(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     sent = message(b'{"a":1}', text="t", flag=True, count=7)
     broker.publish(queue, [sent], 0, 30)
@@ -265,6 +275,7 @@ def test_any_amqp_program_can_read_a_publication(broker: RabbitMQBroker, rabbit_
     assert properties.headers["count"] == 7
 
 
+@pytest.mark.medium
 def test_any_amqp_program_can_publish(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     broker.declare(queue)
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
@@ -281,12 +292,14 @@ def test_any_amqp_program_can_publish(broker: RabbitMQBroker, rabbit_node: Rabbi
     assert broker.figures(queue).ready == 0
 
 
+@pytest.mark.medium
 def test_a_large_body_travels_in_several_frames(broker: RabbitMQBroker, queue: str) -> None:
     bodies = [os.urandom(size) for size in (0, 1, 131_063, 131_064, 131_065, 1_000_000)]
     broker.publish(queue, [message(body) for body in bodies], 0, 30)
     assert [found.body for found in broker.peek(queue, 10)] == bodies
 
 
+@pytest.mark.medium
 def test_the_largest_body_travels_and_a_larger_one_is_refused(broker: RabbitMQBroker, queue: str) -> None:
     """RabbitMQ 3 would take it, and RabbitMQ 4 leave it unknown."""
     broker.publish(queue, [message(bytes(16 * 2**20))], 0, 20)
@@ -295,6 +308,7 @@ def test_the_largest_body_travels_and_a_larger_one_is_refused(broker: RabbitMQBr
     assert broker.purge(queue) == 1
 
 
+@pytest.mark.medium
 def test_what_a_full_queue_refuses_is_not_published(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str
 ) -> None:
@@ -314,6 +328,7 @@ def test_what_a_full_queue_refuses_is_not_published(
     assert broker.purge(queue) == 50
 
 
+@pytest.mark.medium
 def test_a_deleted_queue_is_declared_again(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     broker.publish(queue, [message()], 0, 30)
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
@@ -337,6 +352,7 @@ def test_a_queue_works_without_its_dead_letters(broker: RabbitMQBroker, rabbit_n
         assert broker.figures(queue).dead == 1
 
 
+@pytest.mark.medium
 def test_a_queue_of_another_kind_is_refused(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         connection.channel().queue_declare(queue, durable=True, arguments={"x-message-ttl": 60_000})
@@ -347,6 +363,7 @@ def test_a_queue_of_another_kind_is_refused(broker: RabbitMQBroker, rabbit_node:
     broker.publish(queue + "-other", [message()], 0, 30)
 
 
+@pytest.mark.medium
 def test_errors_say_what_is_wrong(rabbit_node: RabbitNode, queue: str) -> None:
     cases = (
         (rabbit_node.url.replace("guest:guest", "guest:secret-word"), "login of user 'guest' was refused"),
@@ -370,6 +387,7 @@ def test_errors_say_what_is_wrong(rabbit_node: RabbitNode, queue: str) -> None:
         broken.close()
 
 
+@pytest.mark.medium
 def test_a_hold_refuses_what_will_not_mend_itself(rabbit_node: RabbitNode) -> None:
     async def run(url: str) -> None:
         hold = RabbitMQBroker(url, None).session(asyncio.get_running_loop(), Recorder(), "tester")
@@ -384,6 +402,7 @@ def test_a_hold_refuses_what_will_not_mend_itself(rabbit_node: RabbitNode) -> No
         asyncio.run(run(url))
 
 
+@pytest.mark.medium
 def test_many_threads_share_one_connection(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     def publish() -> None:
         for _ in range(50):
@@ -398,6 +417,7 @@ def test_many_threads_share_one_connection(broker: RabbitMQBroker, rabbit_node: 
     assert broker.purge(queue) == 32 * 50
 
 
+@pytest.mark.medium
 def test_a_fork_publishes_by_a_connection_of_its_own(broker: RabbitMQBroker, queue: str) -> None:
     broker.publish(queue, [message()], 0, 30)
     children = []
@@ -418,6 +438,7 @@ def test_a_fork_publishes_by_a_connection_of_its_own(broker: RabbitMQBroker, que
     assert broker.purge(queue) == 1 + 3 * 20 + 20 + 1
 
 
+@pytest.mark.medium
 def test_a_program_that_published_ends_at_once(rabbit_node: RabbitNode, queue: str) -> None:
     program = (
         "import sys, time, threading\n"
@@ -434,6 +455,7 @@ def test_a_program_that_published_ends_at_once(rabbit_node: RabbitNode, queue: s
     assert time.time() - float(done.stdout) < 5
 
 
+@pytest.mark.medium
 def test_a_silent_broker_leaves_it_unknown(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     broker.publish(queue, [message()], 0, 30)
     rabbit_node.freeze()
@@ -451,6 +473,7 @@ def test_a_silent_broker_leaves_it_unknown(broker: RabbitMQBroker, rabbit_node: 
 # Consuming
 
 
+@pytest.mark.medium
 def test_prefetch_can_be_changed(broker: RabbitMQBroker, queue: str) -> None:
     broker.publish(queue, [message() for _ in range(100)], 0, 30)
 
@@ -476,6 +499,7 @@ def test_prefetch_can_be_changed(broker: RabbitMQBroker, queue: str) -> None:
     consuming(broker, body)
 
 
+@pytest.mark.medium
 def test_a_marked_event_that_comes_while_a_session_closes_is_not_counted_as_returned(
     broker: RabbitMQBroker, queue: str
 ) -> None:
@@ -506,6 +530,7 @@ def test_a_marked_event_that_comes_while_a_session_closes_is_not_counted_as_retu
     consuming(broker, look)
 
 
+@pytest.mark.medium
 def test_prefetch_changes_under_load(broker: RabbitMQBroker, queue: str) -> None:
     broker.publish(queue, [message() for _ in range(5000)], 0, 30)
 
@@ -524,6 +549,7 @@ def test_prefetch_changes_under_load(broker: RabbitMQBroker, queue: str) -> None
     assert broker.figures(queue).ready == 0
 
 
+@pytest.mark.medium
 def test_delays_do_not_hold_each_other_up(broker: RabbitMQBroker, queue: str) -> None:
     seconds = [5, 1, 3, 2, 1, 5, 2, 3, 0.2]
     broker.publish(queue, [message()], 1, 10)  # makes the ladder
@@ -552,6 +578,7 @@ def test_delays_do_not_hold_each_other_up(broker: RabbitMQBroker, queue: str) ->
     consuming(broker, body)
 
 
+@pytest.mark.medium
 def test_many_retries_do_not_end_the_event(broker: RabbitMQBroker, queue: str) -> None:
     """RabbitMQ drops a message that passes a queue again, when its x-death is sent along."""
     broker.publish(queue, [message()], 0, 30)
@@ -569,6 +596,7 @@ def test_many_retries_do_not_end_the_event(broker: RabbitMQBroker, queue: str) -
     assert broker.purge(queue) == 1
 
 
+@pytest.mark.medium
 def test_a_deleted_queue_is_noticed_and_made_again(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str
 ) -> None:
@@ -590,6 +618,7 @@ def test_a_deleted_queue_is_noticed_and_made_again(
     consuming(broker, body)
 
 
+@pytest.mark.medium
 def test_a_channel_that_the_broker_closes_is_opened_again_and_others_go_on(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str
 ) -> None:
@@ -618,6 +647,7 @@ def test_a_channel_that_the_broker_closes_is_opened_again_and_others_go_on(
     assert broker.figures(queue).ready in (2, 3)  # the first may be there with its copy
 
 
+@pytest.mark.medium
 def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, queue: str) -> None:
     async def first(hold: RabbitMQSession, recorder: Recorder) -> None:
         recorder.act = hold.ack
@@ -643,6 +673,7 @@ def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, que
     assert not broker.figures(queue).paused
 
 
+@pytest.mark.medium
 def test_an_alarm_stops_retries_but_not_acknowledgements(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -674,6 +705,7 @@ def test_an_alarm_stops_retries_but_not_acknowledgements(
     assert broker.purge_dead(queue) == 3
 
 
+@pytest.mark.medium
 def test_nothing_confirmed_is_lost_when_the_broker_is_killed(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -772,6 +804,7 @@ def test_a_sweep_of_five_thousand(broker: RabbitMQBroker, queue: str) -> None:
     assert broker.purge_dead(queue) == 2500
 
 
+@pytest.mark.medium
 def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> None:
     broker.publish(queue, [message() for _ in range(20)], 0, 30)
     bury_all(broker, queue, 20)
@@ -780,6 +813,7 @@ def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> No
         assert [sweep.result()[SweepAction.KEEP] for sweep in sweeps] == [20] * 4
 
 
+@pytest.mark.medium
 def test_two_sweeps_at_once_are_refused(broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postroom.brokers.rabbitmq.readers.TIMEOUT", 0.5)
     broker.publish(queue, [message()], 0, 30)

@@ -41,6 +41,7 @@ def message(body: bytes = b"{}", headers: Headers | None = None) -> Message:
     return Message(new_id(), body, headers or {}, time.time())
 
 
+@pytest.mark.medium
 def test_headers_fit_into_small_frames(rabbit_node: RabbitNode) -> None:
     """Texts about failures are cut for it; what the publisher sent stays."""
     queue = "small-frames"
@@ -80,10 +81,12 @@ def test_headers_fit_into_small_frames(rabbit_node: RabbitNode) -> None:
     assert "frame_too_large" not in rabbit_node.log()[rabbit_log:]
 
 
+@pytest.mark.medium
 def test_an_error_with_a_long_name_fits_into_a_reply() -> None:
     assert len(str(of_error("X" * 5000, "text").headers[h.ERROR])) == 255
 
 
+@pytest.mark.medium
 def test_messages_beyond_the_servers_limit(rabbit_node: RabbitNode, caplog: pytest.LogCaptureFixture) -> None:
     """An event that came before the limit was lowered is buried by RabbitMQ itself, when no copy of it is taken."""
     queue = "small-messages"

@@ -89,6 +89,7 @@ def message() -> Message:
     return Message(new_id(), b"{}", {}, time.time())
 
 
+@pytest.mark.medium
 def test_what_is_not_declared_is_said_with_who_may(accounts: Accounts, stage: Stage) -> None:
     """And a worker may be kept to its own queues."""
     accounts.start_over()
@@ -113,6 +114,7 @@ def test_what_is_not_declared_is_said_with_who_may(accounts: Accounts, stage: St
     accounts.node.set_permissions("prod", "shop-worker", *wide)
 
 
+@pytest.mark.medium
 def test_one_declares_one_runs_and_one_publishes(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "--app", "tests.apps.surrounded")
     consumer = stage.consumer("--queue", "single", "--queue", "several", app="tests.apps.surrounded")
@@ -148,6 +150,7 @@ def test_one_declares_one_runs_and_one_publishes(accounts: Accounts, stage: Stag
     deploy.close()
 
 
+@pytest.mark.medium
 def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +174,7 @@ def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
     worker.close()
 
 
+@pytest.mark.medium
 def test_who_may_not_declare_sends_delayed_events_by_the_queue_itself(accounts: Accounts) -> None:
     """It cannot see whether the shards get them: an older version may have declared these."""
     deploy, web = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "web"))
@@ -182,6 +186,7 @@ def test_who_may_not_declare_sends_delayed_events_by_the_queue_itself(accounts: 
     web.close()
 
 
+@pytest.mark.medium
 def test_who_may_not_declare_goes_on_with_what_an_older_version_has_declared(accounts: Accounts) -> None:
     """That version has no exchange ``KNOWN``. ``shop-maker`` may make the queue, but not this exchange."""
     url = accounts.node.add_vhost("upgraded")
@@ -217,12 +222,14 @@ def ask(broker: Broker, queue: str) -> Reply:
     return reply.result(PATIENCE)
 
 
+@pytest.mark.medium
 def test_who_publishes_may_ask_and_who_runs_may_answer(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "asks")
     stage.consumer("--queue", "asks", app="tests.apps.answers")
     assert ask(stage.broker, "asks").body == b"{}"
 
 
+@pytest.mark.medium
 def test_what_keeps_who_runs_from_answering_is_said(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "asks")
     accounts.node.add_user("silent", "secret")
@@ -239,6 +246,7 @@ def test_what_keeps_who_runs_from_answering_is_said(accounts: Accounts, stage: S
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("account", ["shop-worker", "shop-web"])
 def test_neither_may_do_what_is_for_people(accounts: Accounts, account: str) -> None:
     accounts.command("shop-deploy", "declare", "plain")
@@ -260,6 +268,7 @@ def test_neither_may_do_what_is_for_people(accounts: Accounts, account: str) -> 
     broker.close()
 
 
+@pytest.mark.medium
 def test_two_workers_do_not_share_dead_letters(accounts: Accounts) -> None:
     """They may not make the queue by which administrators take turns."""
     deploy, *workers = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "worker", "worker"))
@@ -287,6 +296,7 @@ def test_two_workers_do_not_share_dead_letters(accounts: Accounts) -> None:
         broker.close()
 
 
+@pytest.mark.medium
 def test_who_only_publishes_cannot_consume(accounts: Accounts, caplog: pytest.LogCaptureFixture) -> None:
     accounts.command("shop-deploy", "declare", "plain")
 
@@ -305,6 +315,7 @@ def test_who_only_publishes_cannot_consume(accounts: Accounts, caplog: pytest.Lo
     asyncio.run(consume())
 
 
+@pytest.mark.medium
 def test_a_permission_that_a_publisher_lacks_is_named(accounts: Accounts) -> None:
     accounts.command("shop-deploy", "declare", "plain")
     accounts.node.add_user("mute", "secret")
@@ -317,6 +328,7 @@ def test_a_permission_that_a_publisher_lacks_is_named(accounts: Accounts) -> Non
     broker.close()
 
 
+@pytest.mark.medium
 def test_a_worker_that_may_not_ask_for_its_queues(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -361,6 +373,7 @@ def test_a_worker_that_may_not_ask_for_its_queues(
         broker.close()
 
 
+@pytest.mark.medium
 def test_live_events_work_with_these_accounts(accounts: Accounts) -> None:
     deploy, web, worker = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "web", "worker"))
     first = deploy.newest("live.stream")

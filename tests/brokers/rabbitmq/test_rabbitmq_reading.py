@@ -65,6 +65,7 @@ def host(rabbit_node: RabbitNode) -> Iterator[Host]:
     rabbit_node.delete_vhost(its.name)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("policy", ['{"delivery-limit": 1}', '{"delivery-limit": 2, "max-length": 3}'])
 def test_dead_letters_outlast_a_delivery_limit(host: Host, policy: str) -> None:
     host.set_policy(policy)
@@ -74,6 +75,7 @@ def test_dead_letters_outlast_a_delivery_limit(host: Host, policy: str) -> None:
         assert ids(letters(host.broker, "mails")) == buried
 
 
+@pytest.mark.medium
 def test_more_dead_letters_than_one_consumer_holds_keep_their_order(host: Host) -> None:
     host.set_policy('{"delivery-limit": 1}')
     buried = host.bury(PREFETCH + 100)
@@ -81,6 +83,7 @@ def test_more_dead_letters_than_one_consumer_holds_keep_their_order(host: Host) 
         assert ids(letters(host.broker, "mails")) == buried
 
 
+@pytest.mark.medium
 def test_ready_events_outlast_a_delivery_limit(host: Host) -> None:
     host.set_policy(LIMIT)
     host.broker.publish("mails", sent := messages(3), 0, PATIENCE)
@@ -90,6 +93,7 @@ def test_ready_events_outlast_a_delivery_limit(host: Host) -> None:
     assert (figures.ready, figures.dead) == (3, 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("policy", [LIMIT, '{"message-ttl": 100}'])
 def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str) -> None:
     host.set_policy(policy, "delay")
@@ -104,6 +108,7 @@ def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str)
         assert (delivery.message.id, delivery.message.headers) == (sent.id, sent.headers)
 
 
+@pytest.mark.medium
 def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
     host.broker.publish("mails", [sent := message()], 600, PATIENCE)
     assert host.broker.make_due("mails", lambda _: True) == 1
@@ -111,6 +116,7 @@ def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
         assert ids(consumer.take("mails", 1)) == [sent.id]
 
 
+@pytest.mark.medium
 def test_events_without_a_queue_outlast_a_delivery_limit(host: Host) -> None:
     async def delete(connection: Connection) -> None:
         await (await connection.channel()).call("queue_delete", queue="mails")
@@ -125,6 +131,7 @@ def test_events_without_a_queue_outlast_a_delivery_limit(host: Host) -> None:
             assert host.broker.without_queue() == {"mails": 2}
 
 
+@pytest.mark.medium
 def test_a_read_only_account_reads_dead_letters_and_is_warned(host: Host, caplog: pytest.LogCaptureFixture) -> None:
     buried = host.bury()
     with closing(host.read_only()) as monitor:
@@ -133,6 +140,7 @@ def test_a_read_only_account_reads_dead_letters_and_is_warned(host: Host, caplog
     assert "this account may not write to the exchange 'postroom'" in caplog.text
 
 
+@pytest.mark.medium
 def test_dead_letters_are_read_during_an_alarm(host: Host, caplog: pytest.LogCaptureFixture) -> None:
     buried = host.bury()
     host.node.set_memory("{absolute, 1000000}")
@@ -145,6 +153,7 @@ def test_dead_letters_are_read_during_an_alarm(host: Host, caplog: pytest.LogCap
     assert "RabbitMQ has an alarm" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("own_registry")
 def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
     Queue("mails")
@@ -174,6 +183,7 @@ def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: 
     assert ids(letters(host.broker, "mails")) == buried
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("held", "act"),
     [
@@ -203,6 +213,7 @@ def test_events_that_another_reader_holds_are_not_reported_as_absent(
     host.broker._request(hold)
 
 
+@pytest.mark.medium
 def test_dead_letters_outlast_requeueing_into_a_full_queue(host: Host) -> None:
     def is_full() -> bool:
         try:
@@ -220,6 +231,7 @@ def test_dead_letters_outlast_requeueing_into_a_full_queue(host: Host) -> None:
     assert ids(letters(host.broker, "mails")) == buried
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("error", [BrokenPipeError, SystemExit, KeyboardInterrupt])
 def test_dead_letters_outlast_an_interrupted_reader(host: Host, error: type[BaseException]) -> None:
     def judge(letter: Message) -> SweepAction:
@@ -241,6 +253,7 @@ def test_dead_letters_outlast_an_interrupted_reader(host: Host, error: type[Base
     assert ids(letters(host.broker, "mails")) == buried
 
 
+@pytest.mark.medium
 def test_dead_letters_outlast_a_move_that_fails(host: Host) -> None:
     def receive(*_: object) -> None:
         raise BrokerError("the other broker is down")
@@ -253,6 +266,7 @@ def test_dead_letters_outlast_a_move_that_fails(host: Host) -> None:
     assert ids(letters(host.broker, "mails")) == buried
 
 
+@pytest.mark.medium
 def test_dead_letters_outlast_a_queue_that_refuses_their_copies(host: Host) -> None:
     buried = host.bury(2 * PAGE_SIZE + 100)
     host.set_policy('{"delivery-limit": 1, "max-length": 100, "overflow": "reject-publish"}')
@@ -260,6 +274,7 @@ def test_dead_letters_outlast_a_queue_that_refuses_their_copies(host: Host) -> N
         assert sorted(ids(letters(host.broker, "mails"))) == sorted(buried)
 
 
+@pytest.mark.medium
 def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> None:
     host.set_policy('{"delivery-limit": 1}')
     expected = host.bury()
@@ -274,6 +289,7 @@ def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> Non
     assert ids(letters(host.broker, "mails")) == expected
 
 
+@pytest.mark.medium
 def test_an_adopted_queue_is_peeked_during_an_alarm(host: Host) -> None:
     with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
         connection.channel().queue_declare("mails", durable=True, arguments={"x-queue-type": "quorum"})
@@ -287,6 +303,7 @@ def test_an_adopted_queue_is_peeked_during_an_alarm(host: Host) -> None:
         host.node.set_memory("0.6")
 
 
+@pytest.mark.medium
 def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
     buried = host.bury()
     host.node.evaluate(f'ok = rabbit_vhost_limit:set(<<"{host.name}">>, [{{<<"max-queues">>, 1}}], <<"tests">>)')
@@ -295,6 +312,7 @@ def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
     assert host.broker.purge_dead("mails") == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["peek", "move"])
 def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
     host: Host, monkeypatch: pytest.MonkeyPatch, how: str
@@ -317,6 +335,7 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
     assert ids(found) == [large.id]
 
 
+@pytest.mark.medium
 def test_peeking_at_many_suspects_duplicates_none(host: Host) -> None:
     """Each is replaced by a copy, and a quorum queue may drop a burst of acknowledgements before a close."""
     suspects = [Message(new_id(), b"null", {"postroom-suspect": True}, time.time()) for _ in range(500)]

@@ -43,6 +43,7 @@ def fill(add) -> None:
     eventually(is_refused, "the queue is full")
 
 
+@pytest.mark.medium
 def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node) -> None:
     queue = new_queue()
     broker.publish(queue, sent := messages(2), 0, 30)
@@ -56,6 +57,7 @@ def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node)
     rabbit_node.clear_policy(topology.dead(queue))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("form", ["classic", "quorum"])
 def test_an_adopted_queue_keeps_an_event_whose_dead_letter_is_refused(
     broker, consumer, rabbit_node, monkeypatch, form
@@ -72,6 +74,7 @@ def test_an_adopted_queue_keeps_an_event_whose_dead_letter_is_refused(
     rabbit_node.clear_policy(topology.dead(queue))
 
 
+@pytest.mark.medium
 def test_an_adopted_quorum_queue_keeps_an_event_that_is_returned_beyond_its_limit(broker, consumer, rabbit_node):
     declare(rabbit_node, queue := new_queue(), {"x-queue-type": "quorum"})
     rabbit_node.set_policy(queue, "delivery-limit", 20)  # the default of RabbitMQ 4
@@ -85,6 +88,7 @@ def test_an_adopted_quorum_queue_keeps_an_event_that_is_returned_beyond_its_limi
     rabbit_node.clear_policy(queue)
 
 
+@pytest.mark.medium
 def test_an_event_near_the_limit_of_which_no_copy_is_accepted_is_not_returned(
     broker, consumer, rabbit_node, monkeypatch, caplog
 ):
@@ -103,6 +107,7 @@ def test_an_event_near_the_limit_of_which_no_copy_is_accepted_is_not_returned(
     eventually(lambda: broker.figures(queue).ready == 1, "it is in its queue")
 
 
+@pytest.mark.medium
 def test_a_copy_for_a_full_queue_is_delayed(broker, consumer, rabbit_node) -> None:
     queue = new_queue()
     broker.publish(queue, messages(1), 0, 30)
@@ -115,6 +120,7 @@ def test_a_copy_for_a_full_queue_is_delayed(broker, consumer, rabbit_node) -> No
     rabbit_node.clear_policy(queue)
 
 
+@pytest.mark.medium
 def test_a_retry_that_the_delay_queues_refuse_raises(broker, consumer, rabbit_node) -> None:
     """The consumer then buries the event."""
     queue, level = new_queue(), 23
@@ -132,6 +138,7 @@ def test_a_retry_that_the_delay_queues_refuse_raises(broker, consumer, rabbit_no
     assert consumer.bury(first, {})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("text", ["a\0b", "caf\udce9", "€" * 200_000], ids=["NUL", "surrogate", "long"])
 def test_any_text_of_an_error_is_taken(broker, consumer, text) -> None:
     queue = new_queue()

@@ -80,6 +80,7 @@ class Foreign:
         self._connection.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("replies", ["amq.rabbitmq.reply-to", "a-queue-of-its-own"])
 def test_a_foreign_program_asks(stage: Stage, rabbit_node: RabbitNode, replies: str) -> None:
     stage.consumer("--queue", "asks", app=APP)
@@ -108,6 +109,7 @@ def test_a_foreign_program_asks(stage: Stage, rabbit_node: RabbitNode, replies: 
     foreign.close()
 
 
+@pytest.mark.medium
 def test_a_foreign_program_answers(broker: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     queue = new_queue()
     broker.declare(queue)
@@ -123,6 +125,7 @@ def test_a_foreign_program_answers(broker: RabbitMQBroker, rabbit_node: RabbitNo
     connection.close()
 
 
+@pytest.mark.medium
 def test_a_lost_connection_is_told_at_once_and_the_next_request_has_another(
     broker: RabbitMQBroker, rabbit_node: RabbitNode
 ) -> None:
@@ -146,6 +149,7 @@ def test_a_lost_connection_is_told_at_once_and_the_next_request_has_another(
     proxy.close()
 
 
+@pytest.mark.medium
 def test_a_request_that_a_dead_connection_did_not_take_goes_out_by_the_next(broker: RabbitMQBroker) -> None:
     """The connection is found to be dead when the request is written, before its loss is noticed."""
     queue = new_queue()
@@ -171,6 +175,7 @@ def test_a_request_that_a_dead_connection_did_not_take_goes_out_by_the_next(brok
     consumer.close()
 
 
+@pytest.mark.medium
 def test_a_deleted_queue_is_declared_again(broker: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     queue = new_queue()
     consumer = Consumer(broker)
@@ -190,6 +195,7 @@ def test_a_deleted_queue_is_declared_again(broker: RabbitMQBroker, rabbit_node: 
     consumer.close()
 
 
+@pytest.mark.medium
 def test_where_nothing_listens_it_is_not_published() -> None:
     broker = RabbitMQBroker("amqp://guest:guest@127.0.0.1:1/%2F", None)
     with pytest.raises(NotPublished, match=r"did not take it within 2 seconds \(cannot connect to RabbitMQ at 127"):
@@ -197,6 +203,7 @@ def test_where_nothing_listens_it_is_not_published() -> None:
     broker.close()
 
 
+@pytest.mark.medium
 def test_a_wrong_password_is_told_at_once(rabbit_node: RabbitNode) -> None:
     broker = RabbitMQBroker(rabbit_node.url.replace("guest:guest", "guest:wrong"), None)
     with pytest.raises(NotPublished, match="the login of user 'guest' was refused"):
@@ -204,6 +211,7 @@ def test_a_wrong_password_is_told_at_once(rabbit_node: RabbitNode) -> None:
     broker.close()
 
 
+@pytest.mark.medium
 def test_an_alarm_is_told(broker: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     """Of a broker that takes no publishes, within the time; and afterwards all is well."""
     queue = new_queue()

@@ -35,6 +35,7 @@ async def replaced(broker: Broker, name: str, replace: Callable[[], Awaitable[No
     broker.close()
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_a_stream_deleted_in_rabbitmq(rabbit_node: RabbitNode) -> None:
     broker = RabbitMQBroker(rabbit_node.url, None)
@@ -60,6 +61,7 @@ def test_a_replaced_sqlite_file(tmp_path: Path, then: int) -> None:
     asyncio.run(replaced(connect(f"sqlite:///{file}"), "live.stream", remove, then))
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_an_entry_without_an_id_has_the_same_one_for_every_reader(rabbit_node: RabbitNode) -> None:
     """Another program has left it out. It is part of the positions of clients, who may go to any server."""
@@ -81,6 +83,7 @@ def test_an_entry_without_an_id_has_the_same_one_for_every_reader(rabbit_node: R
     assert one == other
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_the_next_host_is_tried_where_one_has_no_replica(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
@@ -115,6 +118,7 @@ def test_the_next_host_is_tried_where_one_has_no_replica(
     without.close()
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_a_reader_outlasts_a_refused_login(rabbit_node: RabbitNode, caplog: pytest.LogCaptureFixture) -> None:
     """While a password is changed, RabbitMQ and the secrets file differ for a moment."""
@@ -145,6 +149,7 @@ def test_a_reader_outlasts_a_refused_login(rabbit_node: RabbitNode, caplog: pyte
     broker.close()
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_a_node_without_replicas_gets_no_cancelled_events(rabbit_installed: None) -> None:
     with RabbitCluster() as cluster:

@@ -55,6 +55,7 @@ def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.Complet
     return forked.run(["-m", "postroom", *words], folder, environment)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("suffix", "arguments", "difference"),
     [
@@ -89,6 +90,7 @@ def test_a_queue_that_is_declared_otherwise_is_refused_by_its_difference(
     assert difference in json.loads(listed.stdout)["queues"][0]["error"]
 
 
+@pytest.mark.medium
 def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: RabbitNode, tmp_path: Path) -> None:
     declare(rabbit_node, "tasks", {"x-message-ttl": 5})
     consumer = stage.consumer("--queue", "tasks")
@@ -100,6 +102,7 @@ def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: 
         connection.channel().queue_delete("tasks")  # other tests' workers have one too
 
 
+@pytest.mark.medium
 def test_the_last_places_of_a_virtual_host_are_used_and_then_its_limit_is_named(
     rabbit_node: RabbitNode, queue: str
 ) -> None:
@@ -115,6 +118,7 @@ def test_the_last_places_of_a_virtual_host_are_used_and_then_its_limit_is_named(
     rabbit_node.delete_vhost(queue)
 
 
+@pytest.mark.medium
 def test_replicas_and_leaders_are_stated(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     broker.publish(queue, [message()], 1, 30)
     broker.declare(queue)
@@ -125,6 +129,7 @@ def test_replicas_and_leaders_are_stated(broker: RabbitMQBroker, rabbit_node: Ra
         assert len(told["members"]) == 1
 
 
+@pytest.mark.medium
 def test_connections_tell_program_host_and_queues(stage: Stage, rabbit_node: RabbitNode) -> None:
     some = stage.consumer("--queue", "plain", "--queue", "batch")
     every = stage.consumer("--all")
@@ -138,6 +143,7 @@ def test_connections_tell_program_host_and_queues(stage: Stage, rabbit_node: Rab
     assert f"@{host} publisher" in told
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(rabbit.DEBIAN is None, reason="RabbitMQ 3.10 has no such setting")
 def test_relaxed_redeclaration_hides_nothing_from_us(tmp_path: Path) -> None:
     """It lets a quorum queue pass for a classic one, and never another for ours."""

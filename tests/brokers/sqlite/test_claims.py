@@ -109,6 +109,7 @@ def test_headers_that_cannot_be_any_are_left_out(
     assert delivery.message.headers == kept
 
 
+@pytest.mark.medium
 def test_large_events_do_not_come_all_at_once(broker: SQLiteBroker, opened: Opened) -> None:
     for _ in range(8):
         large = messages(5)
@@ -119,6 +120,7 @@ def test_large_events_do_not_come_all_at_once(broker: SQLiteBroker, opened: Open
     assert len(consumer.take("q", 40)) == 40
 
 
+@pytest.mark.medium
 def test_who_stands_by_rests(broker: SQLiteBroker, opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of its transactions keeps all others from writing."""
     looks: list[bool] = []

@@ -78,6 +78,7 @@ def test_a_fork_leaves_an_open_hold_and_its_lock_alone(broker: SQLiteBroker, ope
     consumer.next("q", 1)
 
 
+@pytest.mark.medium
 def test_a_child_outlives_the_parent_that_had_the_file_open(broker: SQLiteBroker, path: Path) -> None:
     """Were the parent's connection still open at the fork, its end would let a third process reset the log that
     the child is using."""
@@ -133,6 +134,7 @@ for call in itertools.count():
     assert returned * 50 <= ready <= (returned + 1) * 50
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("times", [25, pytest.param(500, marks=pytest.mark.slow)])
 def test_a_signal_handler_raises_while_the_process_forks(broker: SQLiteBroker, times: int) -> None:
     def fork_amid_signals() -> None:
@@ -225,10 +227,11 @@ def test_the_last_to_close_the_file_leaves_one_file(broker: SQLiteBroker, path: 
 
 
 only_the_hook_in_the_child = pytest.mark.skipif(
-    sys.version_info >= (3, 14), reason="Python aborts in PyOS_AfterFork_Child unless PyOS_BeforeFork was called"
+    sys.version_info >= (3, 13), reason="Python aborts in PyOS_AfterFork_Child unless PyOS_BeforeFork was called"
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "hooks", [False, pytest.param(True, marks=only_the_hook_in_the_child)], ids=["without-hooks", "with-hooks"]
 )
@@ -274,6 +277,7 @@ for name in sys.stdin:
     assert seen_elsewhere(path) == sent
 
 
+@pytest.mark.medium
 @only_the_hook_in_the_child
 @pytest.mark.parametrize("parent", ["broker.close()", "pass"])
 def test_a_child_that_was_forked_in_the_middle_of_a_transaction_loses_nothing_silently(
@@ -445,6 +449,7 @@ def another_users_folder() -> Iterator[Path]:
         yield path
 
 
+@pytest.mark.medium
 def test_a_clock_that_is_set_back_does_not_hold_delayed_events_up(broker: SQLiteBroker, path: Path) -> None:
     with closing(Consumer(broker)) as consumer:
         broker.publish("retried", messages(1), 0, 30)

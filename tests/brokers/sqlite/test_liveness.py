@@ -17,6 +17,7 @@ from tests.brokers.conformance.site import ids, messages
 from tests.brokers.sqlite.conftest import Opened, other_program
 
 
+@pytest.mark.medium
 def test_a_living_consumer_gets_what_a_dead_one_held(broker: SQLiteBroker, opened: Opened) -> None:
     dead = RemoteConsumer(broker.url)
     broker.publish("q", sent := messages(3), 0, 30)
@@ -62,6 +63,7 @@ def test_a_frozen_consumer_loses_its_events_and_cannot_acknowledge_them(
     eventually(lambda: broker.figures("q").in_hand == 0, "the heir's acknowledgement counts")
 
 
+@pytest.mark.medium
 def test_a_lease_is_renewed_while_events_are_held(
     broker: SQLiteBroker, path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +90,7 @@ def test_a_consumer_whose_lock_file_was_removed_makes_another(
     eventually(lambda: broker.figures("q").consumers == 1, "it is alive again")
 
 
+@pytest.mark.medium
 def test_an_open_hold_does_not_keep_the_interpreter_from_ending(broker: SQLiteBroker) -> None:
     program = f"""
 import asyncio

@@ -79,6 +79,7 @@ def test_a_locked_file_fails_a_publish_in_time_and_holds_a_consumer_up(
     assert ids(consumer.next("q", 1)) == [sent[1].id]
 
 
+@pytest.mark.medium
 def test_many_threads_are_refused_in_time_too(broker: SQLiteBroker, path: Path) -> None:
     broker.declare("q")
     other = other_program(path)

@@ -33,6 +33,7 @@ def app(tmp_path: Path) -> Path:
     return app
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shared", ["file", "folder"])
 def test_a_database_that_is_mounted_without_its_folder_is_refused(shared: str, app: Path, tmp_path: Path) -> None:
     source = tmp_path / "postroom.db"
@@ -49,6 +50,7 @@ def test_a_database_that_is_mounted_without_its_folder_is_refused(shared: str, a
     assert "not published" in refused
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_locks", [True, False])
 def test_a_folder_that_is_mounted_read_only_is_named(has_locks: bool, app: Path, tmp_path: Path) -> None:
     mounts = 'mount --bind "$app" "$app" && mount -o remount,bind,ro "$app"'
@@ -58,6 +60,7 @@ def test_a_folder_that_is_mounted_read_only_is_named(has_locks: bool, app: Path,
     assert refused.endswith("is mounted read-only: mount it with write access")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "mounts",
     [
@@ -74,6 +77,7 @@ def test_a_database_whose_folder_is_shared_is_used(mounts: str, app: Path, tmp_p
     assert ids(SQLiteBroker(f"sqlite:///{file}").peek("q", 1)) == ["event"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("mounts", "warning"),
     [

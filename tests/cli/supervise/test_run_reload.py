@@ -115,6 +115,7 @@ def shop(project: Project, running: Callable[[], Running]) -> Iterator[Callable[
         each.broker.close()
 
 
+@pytest.mark.medium
 def test_a_saved_worker_takes_over_and_the_connection_stays(shop: Callable[..., Shop]) -> None:
     its = shop()
     consumer = its.consumer()
@@ -144,6 +145,7 @@ def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(sh
     assert versions[events[2]] == "two"
 
 
+@pytest.mark.medium
 def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[..., Shop]) -> None:
     """Python takes what it has compiled for that of any source of the same size and second."""
     project.environment.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -159,6 +161,7 @@ def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[...,
     assert its.running.end() == 0
 
 
+@pytest.mark.medium
 def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None:
     its = shop()
     name = its.project.invites.replace("invites", "greetings")
@@ -183,6 +186,7 @@ def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None
     assert its.running.end() == 0
 
 
+@pytest.mark.medium
 def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> None:
     its = shop()
     (its.project.folder / "shop" / "workers.py").write_text("def broken(:\n")
@@ -198,6 +202,7 @@ def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> No
     assert its.running.end() == 0
 
 
+@pytest.mark.medium
 def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], Running]) -> None:
     """Broken from the start, it waits for a save. Many editors first empty a file and then write it: for a moment the
     application has no worker."""
@@ -213,6 +218,7 @@ def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[
     assert its.end() == 0
 
 
+@pytest.mark.medium
 def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callable[[], Running]) -> None:
     mended = WORKER.format(version="one", waits=False)
     (project.folder / "shop" / "workers.py").write_text(

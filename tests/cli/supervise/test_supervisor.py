@@ -103,6 +103,7 @@ def descendants(pid: int) -> list[int]:
     return [int(child) for child in children] + [each for child in children for each in descendants(int(child))]
 
 
+@pytest.mark.medium
 def test_programs_go_on_when_nobody_reads_the_output(local: Project) -> None:
     programs = {"talk": [sys.executable, "-c", "for _ in range(2000): print('x' * 1000)\nopen('done', 'w')"]}
     (local.folder / "shop" / "__init__.py").write_text(SETTINGS.format(programs=programs, folder=str(local.folder)))
@@ -115,6 +116,7 @@ def test_programs_go_on_when_nobody_reads_the_output(local: Project) -> None:
             process.terminate()
 
 
+@pytest.mark.medium
 def test_workers_and_programs_run_together_and_end_together(local: Project, run: Callable[..., Running]) -> None:
     running = run("--grace", "1", web=["python", "-c", PARENT])
     family = [int(pid) for pid in running.until(r"^web     \| family (\d+) (\d+)$").groups()]
@@ -127,6 +129,7 @@ def test_workers_and_programs_run_together_and_end_together(local: Project, run:
     assert all_gone(everybody)
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., Running]) -> None:
     running = run("--grace", "1", web=["python", "-c", PARENT])
@@ -138,6 +141,7 @@ def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., Running])
     assert all_gone(everybody)
 
 
+@pytest.mark.medium
 def test_what_ends_is_started_again_and_a_crash_loop_is_told(run: Callable[..., Running]) -> None:
     running = run(bad=["python", "-c", "print('out of cheese'); raise SystemExit(3)"])
     running.until(r"^bad     \| ended with status 3 after \d\.\d s; it is started again in \d\.\d s$")
@@ -147,6 +151,7 @@ def test_what_ends_is_started_again_and_a_crash_loop_is_told(run: Callable[..., 
     assert running.end() == 0
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere all signals have names")
 def test_a_program_that_a_signal_without_a_name_kills(run: Callable[..., Running]) -> None:
     running = run(odd=["sh", "-c", "kill -40 $$"])
@@ -154,12 +159,14 @@ def test_a_program_that_a_signal_without_a_name_kills(run: Callable[..., Running
     assert running.end() == 0
 
 
+@pytest.mark.medium
 def test_a_program_that_does_not_exist_is_told(run: Callable[..., Running]) -> None:
     running = run(web=["no-such-program"])
     running.until(r"^web     \| cannot be started \(.*no-such-program.*\)")
     assert running.end() == 0
 
 
+@pytest.mark.medium
 def test_a_killed_consumer_is_started_again(local: Project, run: Callable[..., Running]) -> None:
     running = run()
     running.until(r"consuming")
@@ -178,6 +185,7 @@ def _command_line(pid: int) -> bytes:
         return b""
 
 
+@pytest.mark.medium
 def test_json_lines_are_objects(local: Project, run: Callable[..., Running]) -> None:
     running = run("--json", web=["python", "-c", "import time; print('hello'); time.sleep(600)"])
     running.until("consuming")
@@ -199,6 +207,7 @@ def test_an_application_that_cannot_be_imported_is_one_line(local: Project) -> N
     assert "no_such_thing" in result.err
 
 
+@pytest.mark.medium
 def test_programs_that_cannot_be_meant_are_refused(local: Project) -> None:
     for programs in ("{'relay': 'x'}", "{'web': ''}", "'web'", "{'two words': 'x'}"):
         settings = f"import postroom\npostroom.configure(programs={programs})\n"
@@ -224,6 +233,7 @@ def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
     assert "Traceback" not in running.printed()
 
 
+@pytest.mark.medium
 def test_a_program_is_restarted_although_its_child_holds_its_output(run: Callable[..., Running]) -> None:
     running = run("--grace", "1", web=["sh", "-c", "sleep 600 & echo child $!; sleep 0.3; exit 3"])
     child = int(running.until(r"child (\d+)$")[1])

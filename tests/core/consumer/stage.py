@@ -17,7 +17,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.executor.fork import TEMPLATE_NAME
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import PATIENCE, PATIENT_SETTINGS, eventually
 from testbed.written import whole_lines
 from tests.forked import Process
 
@@ -72,7 +72,7 @@ class Stage:
 
     def _environment(self, more: dict[str, str]) -> dict[str, str]:
         ours = {"STAGE_FOLDER": str(self.folder), "POSTROOM_BROKER": self.url, "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
-        return {**os.environ, **ours, **more}
+        return {**os.environ, **PATIENT_SETTINGS, **ours, **more}
 
     def _started(self, process: Any) -> Any:
         self._logs[process.pid] = self._new_log()

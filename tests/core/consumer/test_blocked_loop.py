@@ -1,5 +1,7 @@
 """Small async queues share an executor, and one that blocks or crashes it does not harm the others."""
 
+import pytest
+
 from tests.core.consumer.stage import alive
 
 APP = "tests.apps.shared_loop"
@@ -25,6 +27,7 @@ def test_small_async_queues_share_an_executor_and_run_side_by_side(simulated):
     assert len({pid_of(simulated, queue) for queue in ["one", *others]}) == 5
 
 
+@pytest.mark.medium
 def test_the_other_queues_go_on_while_one_blocks_and_it_keeps_its_concurrency(stage):
     start(stage)
     stage.publish("one", {"do": "gate", "blocks": True, "n": "blocks"}, {"n": "next"})

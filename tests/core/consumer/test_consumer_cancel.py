@@ -13,6 +13,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("queue", "do"), [("plain", "sleep"), ("threads", "loop"), ("tasks", "sleep")])
 def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: str, do: str) -> None:
     (event,) = stage.publish(queue, {"do": do, "n": 1})
@@ -29,6 +30,7 @@ def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: s
     assert not stage.broker.cancel(queue, event, running=True)
 
 
+@pytest.mark.medium
 def test_a_worker_that_hangs_in_c_is_killed_after_the_grace(stage: Stage) -> None:
     (event,) = stage.publish("plain", {"do": "in C", "n": 1})
     stage.consumer("--queue", "plain", "--grace", "0.5")
@@ -54,6 +56,7 @@ def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStag
     assert do == "in C" or "in act" in h.text(letter.headers, h.TRACEBACK)
 
 
+@pytest.mark.medium
 def test_a_consumer_that_does_not_answer_has_not_refused(stage: Stage) -> None:
     (event,) = stage.publish("plain", {"do": "gate", "n": 1})
     consumer = stage.consumer("--queue", "plain")
@@ -91,6 +94,7 @@ def test_a_silent_consumer_does_not_delay_the_answer_of_another(simulated: Simul
     silent.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.medium
 def test_a_way_of_cancelling_that_this_version_does_not_know_is_refused(stage: Stage) -> None:
     (event,) = stage.publish("plain", {"do": "gate", "n": 1})
     stage.consumer("--queue", "plain")

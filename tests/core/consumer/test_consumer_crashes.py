@@ -63,6 +63,7 @@ def test_a_killed_executor_is_replaced_and_its_neighbours_lose_nothing(stage: St
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_what_comes_while_an_executor_is_replaced_is_kept(stage: Stage) -> None:
     """Not given back, only to come again at once, and again: the broker's file would always change then."""
     consumer = stage.consumer("--queue", "slow_start", app="tests.apps.slow_start")
@@ -87,6 +88,7 @@ def test_what_comes_while_an_executor_is_replaced_is_kept(stage: Stage) -> None:
     assert quiet
 
 
+@pytest.mark.medium
 def test_a_marked_event_waits_quietly_for_the_quarantine(stage: Stage) -> None:
     (bad,) = stage.publish("slow_start", {"do": "segfault"})
     stage.consumer("--queue", "slow_start", app="tests.apps.slow_start")
@@ -135,6 +137,7 @@ def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: Simula
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_an_executor_that_dies_without_an_event_is_not_started_in_haste(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--queue", "brittle", app="tests.apps.brittle")
     simulated.until(lambda: len(simulated.effects("start")) >= 21)
@@ -147,6 +150,7 @@ def test_an_executor_that_dies_without_an_event_is_not_started_in_haste(simulate
     assert consumer.wait(PATIENCE) == 0
 
 
+@pytest.mark.medium
 def test_a_queue_that_a_reload_has_removed_gets_its_events_back(stage: Stage) -> None:
     """They run in the old executor, which is killed. Nobody in this consumer works on their queue any more."""
     app = stage.folder / "shrinks.py"
@@ -179,6 +183,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.medium
 def test_a_suspect_that_comes_back_without_having_started_is_not_blamed(anywhere: Stage) -> None:
     stage = anywhere
     stage.publish("plain", {"n": 1}, headers={h.CRASHES: 1})  # one more crash would bury it
@@ -188,6 +193,7 @@ def test_a_suspect_that_comes_back_without_having_started_is_not_blamed(anywhere
     assert (stage.ns(), stage.dead("plain")) == ([1], [])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [(), ("--in-process",)], ids=["executor", "in process"])
 def test_a_suspect_whose_consumer_dies_while_it_runs_is_blamed(anywhere: Stage, flags: tuple[str, ...]) -> None:
     stage = anywhere

@@ -34,6 +34,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     its.end()
 
 
+@pytest.mark.medium
 def test_from_its_publish_to_its_result(stage: Stage) -> None:
     fails = queue_json_publish("kept", {"do": "fail at first", "n": 7})
     assert event_status("kept", fails) == EventStatus("ready")
@@ -55,6 +56,7 @@ def test_from_its_publish_to_its_result(stage: Stage) -> None:
     stage.until(lambda: asyncio.run(aevent_status("kept_tasks", task)) == EventStatus("done", result=[9]))
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     """Without Django it has no place for results, and says so before an event is lost."""

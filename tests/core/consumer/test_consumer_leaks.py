@@ -1,5 +1,7 @@
 """What a consumer keeps open does not grow with what it has been through."""
 
+import pytest
+
 from testbed.descriptors import open_files
 from tests.core.consumer.stage import Stage, children, kill
 
@@ -24,6 +26,7 @@ def test_no_descriptor_is_left_of_a_dead_executor(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_descriptors_are_not_inherited(stage: Stage) -> None:
     """An executor has its socket, its page, the broker it publishes to, and nothing of its consumer's."""
     consumer = stage.consumer("--queue", "two")

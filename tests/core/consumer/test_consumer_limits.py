@@ -15,6 +15,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
 
 
+@pytest.mark.medium
 def test_a_limited_queue_uses_all_its_slots(stage: Stage) -> None:
     """Each event waits until another one runs. So they fail if a slot stays empty although events wait."""
     stage.publish("pairs", *range(200))
@@ -23,6 +24,7 @@ def test_a_limited_queue_uses_all_its_slots(stage: Stage) -> None:
     assert sorted(stage.ns()) == list(range(200))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("queue", "put_off", "minutes"), [("calls", 0, 98), ("calls_by_customer", 98, 49)])
 def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_off: int, minutes: int) -> None:
     for customer in "01":
@@ -50,6 +52,7 @@ def publish_pages(stage: Stage, *events: dict[str, Any]) -> None:
         stage.publish("pages", event, headers={h.LIMIT_KEY: event["page"], h.UNIQUE_BY: "page"})
 
 
+@pytest.mark.medium
 def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     """More than a consumer takes at once. Those that are published while one runs are not covered by that."""
     stage.consumer("--queue", "pages", app="tests.apps.limited")

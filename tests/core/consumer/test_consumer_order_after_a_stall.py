@@ -4,9 +4,12 @@ import os
 import signal
 import time
 
+import pytest
+
 from tests.core.consumer.stage import Stage, children
 
 
+@pytest.mark.medium
 def test_an_executor_that_was_suspended_keeps_the_order(stage: Stage) -> None:
     """After a second without progress other consumers may have what waits. There is none here."""
     consumer = stage.consumer("--queue", "plain")

@@ -45,6 +45,7 @@ def test_the_latest_report_reaches_the_consumer(stage: Stage, queue: str) -> Non
     assert shown() is None
 
 
+@pytest.mark.medium
 def test_a_child_that_a_worker_forks_reports_nothing_and_lives(stage: Stage) -> None:
     stage.publish("plain", {"do": "fork and go on", "child": "report", "n": 1})
     stage.open_gate()

@@ -12,7 +12,7 @@ import pytest
 from postroom import event_status
 from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
-from testbed.simulation.kernel import Process
+from soaks.simulator.kernel import Process
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.test_key_order import publish
 

@@ -63,6 +63,7 @@ def ask(do: str, queue: str = "asks", timeout: float = PATIENCE, **more: Any) ->
     return queue_json_request(queue, {"do": do, **more}, timeout=timeout)
 
 
+@pytest.mark.medium
 def test_what_each_kind_of_worker_returns_is_the_reply(stage: Stage) -> None:
     consumer(stage, "asks", "asks_class", "asks_async", "asks_on")
     assert ask("user") == {"name": "Ada", "visits": 1}
@@ -74,6 +75,7 @@ def test_what_each_kind_of_worker_returns_is_the_reply(stage: Stage) -> None:
     stage.until(lambda: stage.empty("asks"))
 
 
+@pytest.mark.medium
 def test_an_error_is_the_reply_by_name_and_nothing_is_tried_again(stage: Stage) -> None:
     consumer(stage, "asks", "asks_async", "asks_batch")
     for do, error, text in (
@@ -97,6 +99,7 @@ def test_an_error_is_the_reply_by_name_and_nothing_is_tried_again(stage: Stage) 
     assert stage.effects("batch") == []
 
 
+@pytest.mark.medium
 def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
     consumer(stage)
     for do, said in (
@@ -114,6 +117,7 @@ def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
         assert raised.value.text == said
 
 
+@pytest.mark.medium
 def test_what_is_buried_is_told_too(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:
@@ -130,6 +134,7 @@ def test_what_is_buried_is_told_too(stage: Stage) -> None:
     assert not any(h.REPLY_TO in letter.headers or h.DEADLINE in letter.headers for letter in stage.dead("asks"))
 
 
+@pytest.mark.medium
 def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:
@@ -137,6 +142,7 @@ def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
     assert raised.value.error == "Crashed"
 
 
+@pytest.mark.medium
 def test_a_retry_is_a_retry_until_the_deadline(stage: Stage) -> None:
     consumer(stage)
     assert ask("snooze") == {"do": "snooze"}
@@ -146,12 +152,14 @@ def test_a_retry_is_a_retry_until_the_deadline(stage: Stage) -> None:
     stage.until(lambda: stage.empty("asks"))
 
 
+@pytest.mark.medium
 def test_a_soft_time_limit_is_an_error(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed, match="raised TimeLimitReached: over its limit of 2 s"):
         ask("slow", seconds=10)
 
 
+@pytest.mark.medium
 def test_no_reply_in_time(stage: Stage) -> None:
     """Nobody consumes. When somebody does, it is not begun: nobody waits."""
     queue_json_publish("asks", {"n": "event"})  # first, because the timeouts leave no time to create the queue
@@ -166,6 +174,7 @@ def test_no_reply_in_time(stage: Stage) -> None:
     assert stage.dead("asks") == []
 
 
+@pytest.mark.medium
 def test_a_late_reply_is_dropped(stage: Stage) -> None:
     consumer(stage)
     ask("ok")
@@ -176,6 +185,7 @@ def test_a_late_reply_is_dropped(stage: Stage) -> None:
     assert ask("ok", n="next") == {"do": "ok", "n": "next"}
 
 
+@pytest.mark.medium
 def test_an_ordinary_event_gets_no_reply_and_may_return_what_it_likes(stage: Stage) -> None:
     queue_json_publish("asks", {"do": "object", "n": 1})
     (bad,) = stage.publish("asks", {"do": "fail"})
@@ -184,6 +194,7 @@ def test_an_ordinary_event_gets_no_reply_and_may_return_what_it_likes(stage: Sta
     assert stage.reasons("asks").keys() == {bad}
 
 
+@pytest.mark.medium
 def test_it_waits_while_the_workers_are_restarted(stage: Stage) -> None:
     first = consumer(stage)
     answers: list[Any] = []
@@ -199,6 +210,7 @@ def test_it_waits_while_the_workers_are_restarted(stage: Stage) -> None:
     assert first.wait(PATIENCE) == 0
 
 
+@pytest.mark.medium
 def test_an_executor_that_is_killed_between_two_requests_is_no_matter(stage: Stage) -> None:
     its = consumer(stage)
     ask("ok")
@@ -207,6 +219,7 @@ def test_an_executor_that_is_killed_between_two_requests_is_no_matter(stage: Sta
     assert ask("ok", n=2) == {"do": "ok", "n": 2}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [300, pytest.param(2000, marks=pytest.mark.slow)])
 def test_many_at_once_from_one_loop(stage: Stage, count: int) -> None:
     """One connection, a few threads for all, bounded memory."""
@@ -281,6 +294,7 @@ queue_json_request("asks", {"do": "gate"}, timeout=float(sys.argv[2]))
 """
 
 
+@pytest.mark.medium
 def test_a_caller_that_is_killed_leaves_nothing_behind(stage: Stage, request: pytest.FixtureRequest) -> None:
     consumer(stage)
     ask("ok")

@@ -6,6 +6,7 @@ import itertools
 from collections import Counter, deque
 from types import SimpleNamespace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -113,6 +114,7 @@ def check(pool):
                 assert its == each or pool.threads(executor) == pool.size.threads, "a thread is idle"
 
 
+@pytest.mark.medium
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(sizes, st.lists(st.tuples(durations, options), min_size=1, max_size=5), steps)
 def test_no_bound_is_exceeded_and_no_thread_is_idle_while_an_event_waits(size, workers, steps):

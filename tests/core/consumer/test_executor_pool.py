@@ -20,6 +20,7 @@ assign_queue(queue)(act)
 """
 
 
+@pytest.mark.medium
 def test_the_first_start_fails(stage: Stage) -> None:
     consumer = stage.consumer("--all", app="tests.apps.broken")
     assert consumer.wait(PATIENCE) == 1
@@ -38,6 +39,7 @@ def test_declarations_that_cannot_be_decoded_fail_the_start(stage: Stage) -> Non
     assert "has a value of the wrong type: Expected `int`, got `str`" in stage.log()
 
 
+@pytest.mark.medium
 def test_gevents_threads_are_refused(stage: Stage) -> None:
     (stage.folder / "greenlets.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{GOOD}")
     for flags in ((), ("--in-process",)):
@@ -69,6 +71,7 @@ def test_a_broker_in_memory_is_refused(stage: Stage) -> None:
     assert "memory:// lives in one process" in stage.log()
 
 
+@pytest.mark.medium
 def test_a_module_that_breaks_and_is_mended(stage: Stage) -> None:
     app = stage.folder / "mended_app.py"
     app.write_text(GOOD)
@@ -95,6 +98,7 @@ def test_a_module_that_breaks_and_is_mended(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_recycling_by_count_without_a_gap_or_a_loss(stage: Stage) -> None:
     """The next executor has started, which takes its time, before the last event goes to the old one."""
     count = 400
@@ -119,6 +123,7 @@ def test_one_executor_is_left_after_recycling(simulated: SimulatedStage) -> None
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_recycling_by_memory(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "fat")
     stage.until(lambda: len(children(consumer.pid)) == 1 and stage.broker.figures("fat").consumers == 1)
@@ -163,6 +168,7 @@ def test_a_recycled_worker_has_the_grace_period_to_stop(simulated: SimulatedStag
     assert [effect["pid"] for effect in simulated.effects("stopped")] == [executor]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("header", ["postroom-suspect", "postroom-crashes"])
 def test_an_oversized_suspect_is_buried_without_a_run(stage: Stage, header: str) -> None:
     (event,) = stage.publish("plain", b'{"n": 1' + b" " * 2000 + b"}", headers={header: 1})
@@ -172,6 +178,7 @@ def test_an_oversized_suspect_is_buried_without_a_run(stage: Stage, header: str)
     assert "max_bytes is 1000" in stage.reasons("plain")[event]
 
 
+@pytest.mark.medium
 def test_in_process(stage: Stage, tmp_path: Path) -> None:
     stage.publish("plain", {"n": 1}, {"n": 2, "do": "fail"}, b"rubbish", b'"' + b"x" * 2000 + b'"')
     stage.publish("tasks", {"n": 3})

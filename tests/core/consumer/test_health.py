@@ -4,6 +4,8 @@ import json
 import os
 import socket
 
+import pytest
+
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests import forked
@@ -11,6 +13,7 @@ from tests.core.consumer.stage import ROOT, Stage
 from tests.core.consumer.test_watchdog import status
 
 
+@pytest.mark.medium
 def test_healthz_answers_during_the_import_and_while_the_broker_is_away(stage: Stage) -> None:
     (port,) = free_ports(1)
     (stage.folder / "gated.py").write_text("from tests.apps.acts import gate\ngate({})\nimport tests.apps.shapes\n")
@@ -34,6 +37,7 @@ def test_healthz_answers_with_in_process(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -> None:
     stage, (port,) = anywhere, free_ports(1)
     stage.broker.declare("plain")

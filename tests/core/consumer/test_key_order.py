@@ -40,6 +40,7 @@ def ends(stage: Stage, key: str) -> list[int]:
     return [int(n.partition("-")[2]) for n in stage.ns() if n.startswith(f"{key}-")]
 
 
+@pytest.mark.medium
 def test_keys_side_by_side_each_in_order(stage: Stage) -> None:
     for number in range(30):
         for key in "abcdefgh":
@@ -53,6 +54,7 @@ def test_keys_side_by_side_each_in_order(stage: Stage) -> None:
     assert [stage.stop(consumer) for consumer in consumers] == [0, 0]
 
 
+@pytest.mark.medium
 def test_followers_wait_and_other_keys_go_on(stage: Stage) -> None:
     attempts = {"fail at first": 2, "snooze": 2, "fail": 3, "bury": 1, "drop": 1}
     for do in attempts:
@@ -70,6 +72,7 @@ def test_followers_wait_and_other_keys_go_on(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_while_a_key_is_retried_other_keys_go_on(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "snooze for long"}, {"n": "a-1"})
     stage.consumer("--queue", "ordered", app=APP)
@@ -79,6 +82,7 @@ def test_while_a_key_is_retried_other_keys_go_on(stage: Stage) -> None:
     assert ends(stage, "a") == []
 
 
+@pytest.mark.medium
 def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(stage: Stage) -> None:
     (bad,) = publish(stage, "ordered", "a", {"n": "a-0", "do": "segfault"})
     publish(stage, "ordered", "a", {"n": "a-1"})
@@ -109,6 +113,7 @@ def test_several_in_hand_when_an_executor_dies(simulated: SimulatedStage) -> Non
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None:
     for key in "ab":
         publish(stage, "ordered", key, {"n": f"{key}-0", "do": "gate"}, *({"n": f"{key}-{n}"} for n in range(1, 20)))
@@ -124,6 +129,7 @@ def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None
     assert stage.stop(heir) == 0
 
 
+@pytest.mark.medium
 def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     publish(stage, "ordered", "b", {"n": "b-0", "do": "snooze for long"}, {"n": "b-1"})
@@ -138,6 +144,7 @@ def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
     assert stage.broker.figures("ordered").ready == 2
 
 
+@pytest.mark.medium
 def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_place(stage: Stage) -> None:
     if stage.url.startswith("amqp"):
         pytest.skip("RabbitMQ cannot count these in their place")
@@ -152,6 +159,7 @@ def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_pla
     assert list(stage.reasons("ordered")) == [bad]
 
 
+@pytest.mark.medium
 def test_a_pause_and_a_resume_keep_the_order(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     consumer = stage.consumer("--queue", "ordered", app=APP)
@@ -174,6 +182,7 @@ def test_in_process(simulated: SimulatedStage) -> None:
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stage: Stage) -> None:
     """Not on RabbitMQ, where no note can be made of it in its place: there it runs alone, again and again."""
     if stage.url.startswith("amqp"):
@@ -194,6 +203,7 @@ def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stag
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_followers_go_on_when_an_event_is_cancelled_that_waits_for_its_retry(stage: Stage) -> None:
     (first, *_) = publish(stage, "ordered", "a", {"n": "a-0", "do": "snooze for long"}, {"n": "a-1"}, {"n": "a-2"})
     consumer = stage.consumer("--queue", "ordered", app=APP)
@@ -202,6 +212,7 @@ def test_followers_go_on_when_an_event_is_cancelled_that_waits_for_its_retry(sta
     stage.until(lambda: stage.ns() == ["a-1", "a-2"] and stage.empty("ordered"))
 
 
+@pytest.mark.medium
 def test_an_event_is_cancelled_that_waits_for_another_of_its_key(stage: Stage) -> None:
     events = publish(stage, "ordered_threads", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in (1, 2, 3)))
     stage.consumer("--queue", "ordered_threads", app=APP)

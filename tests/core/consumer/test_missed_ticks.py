@@ -4,6 +4,7 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import msgspec
+import pytest
 
 from postroom import Tick
 from postroom.base.wire import headers as h
@@ -23,6 +24,7 @@ def let_times_pass(stage: Stage, times: int = 15) -> None:
     stage.until(lambda: len(stage.ns("all")) >= before + times)
 
 
+@pytest.mark.medium
 def test_a_hang_and_a_pause_leave_no_backlog_and_the_schedule_goes_on(anywhere: Stage) -> None:
     stage, prefix = anywhere, new_queue()
     queue = f"{prefix}-often"

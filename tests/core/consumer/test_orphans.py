@@ -49,6 +49,7 @@ def test_its_failure_becomes_one_dead_letter_and_its_text_stays_out_of_the_strea
     assert b"ada@" not in simulated.broker.newest(STREAM).message.body
 
 
+@pytest.mark.medium
 def test_a_consumer_that_stops_leaves_the_outcome_for_a_later_one(simulated):
     tasks = Tasks(simulated)
     tasks.linked("a", do="wait", seconds=20).set(ignore_result=True).delay()
@@ -72,6 +73,7 @@ def test_the_consumer_that_holds_it_is_not_shown_as_idle(simulated):
     assert "holds 1 task that a disconnected consumer may still be running" in simulated.log(command)
 
 
+@pytest.mark.medium
 def test_it_is_lost_when_the_reports_end(simulated):
     tasks = Tasks(simulated)
     first = orphan(simulated, tasks, do="wait", seconds=1000)
@@ -84,6 +86,7 @@ def test_it_is_lost_when_the_reports_end(simulated):
     assert tasks.story("a") == ["begin", "WorkerLostError", "errback"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(6))
 def test_outages_lose_and_repeat_no_task(simulated, seed):
     tasks, chance = Tasks(simulated), random.Random(seed)

@@ -77,6 +77,7 @@ def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
     assert len(simulated.effects("stop")) == 3
 
 
+@pytest.mark.medium
 def test_who_asks_hears_of_that_queue_alone(stage: Stage) -> None:
     consumer = start_without_mail(stage)
     why = "its executor does not start: ConnectionError: no answer from its server"
@@ -160,6 +161,7 @@ def test_a_suspect_whose_worker_cannot_start_goes_back_marked(simulated: Simulat
     assert (simulated.ns(), attempts(simulated, 3)) == ([3], [1, 1])
 
 
+@pytest.mark.medium
 def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     stage = either
     for queue in QUEUES:
@@ -194,6 +196,7 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(rabbit_vhost, tmp_path, request):
     stage = Stage(tmp_path, rabbit_vhost)
@@ -218,6 +221,7 @@ def start_with(stage: Stage, fault: str, *flags: str) -> Process:
     return stage.consumer("--all", *flags, app=APP)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [(), ("--processes", "2")])
 def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage, flags: tuple[str, ...]) -> None:
     consumer = start_with(stage, "fatal-mail", *flags)

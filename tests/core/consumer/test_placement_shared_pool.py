@@ -32,6 +32,7 @@ def most_at_once(stage, prefix=""):
     return max(accumulate(change for _, change in sorted(changes)))
 
 
+@pytest.mark.medium
 def test_a_queue_that_declares_no_size_uses_the_whole_pool(stage):
     stage.publish("first", *gated("a", 20))
     consumer = start(stage, ["first", "second", "videos"], "--processes", "2", "--threads", "3")
@@ -44,6 +45,7 @@ def test_a_queue_that_declares_no_size_uses_the_whole_pool(stage):
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_the_bounds_hold_while_all_kinds_of_workers_share_the_pool(stage):
     queues = ["first", "pairs", "bound", "videos", "batches"]
     for queue in queues:
@@ -56,6 +58,7 @@ def test_the_bounds_hold_while_all_kinds_of_workers_share_the_pool(stage):
     assert len(children(consumer.pid)) == 2
 
 
+@pytest.mark.medium
 def test_a_backlog_does_not_delay_another_queue(simulated):
     simulated.publish("first", *({"do": "wait", "seconds": 0.001, "n": n} for n in range(20_000)))
     start(simulated, ["first", "second"], "--processes", "1")
@@ -85,6 +88,7 @@ def test_events_do_not_wait_behind_a_slow_one_while_a_process_is_idle(simulated)
     simulated.until(lambda: len(simulated.ns()) == 400)
 
 
+@pytest.mark.medium
 def test_a_queue_whose_events_become_slow_gives_up_its_thread(simulated):
     start(simulated, ["first", "second"], "--processes", "1")
     simulated.publish("first", *({"n": n} for n in range(2000)), *[{"do": "wait", "seconds": 0.3, "n": "slow"}] * 400)
@@ -106,6 +110,7 @@ def test_the_pool_goes_on_while_an_executor_waits_for_its_end(simulated):
     assert simulated.effects("end")[0]["pid"] != old
 
 
+@pytest.mark.medium
 def test_an_async_event_is_interrupted_while_the_main_thread_takes_no_signals(stage):
     lock = sqlite3.connect(stage.folder / "locked.db")
     lock.execute("BEGIN IMMEDIATE")
@@ -142,6 +147,7 @@ def test_a_blocked_loop_is_replaced_while_threads_are_busy(simulated):
     assert simulated.ns("begin").count("thread") == 1
 
 
+@pytest.mark.medium
 def test_async_queues_share_one_process_and_one_loop(stage):
     consumer = start(stage, ASYNC, "--processes", "4")
     for queue in ASYNC:
@@ -160,6 +166,7 @@ def test_a_dedicated_queue_stays_outside_the_pool(simulated):
     assert pids["a0"] == pids["a1"] != pids["b0"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queues", [["alarms"], ["alarms", "first"]])
 def test_a_worker_that_needs_the_main_thread_leaves_the_shared_threads(stage, queues):
     stage.publish("alarms", *({"n": n} for n in range(5)))
@@ -184,6 +191,7 @@ def test_a_crash_in_the_pool_costs_only_the_guilty_event(simulated):
     simulated.until(lambda: "after" in simulated.ns())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [(), ("--processes", "2", "--threads", "2")], ids=["own", "shared"])
 @pytest.mark.parametrize(("queue", "most"), [("once_each", 1), ("thrice_each", 3)])
 def test_no_process_runs_more_than_recycle_events(stage, flags, queue, most):
@@ -203,6 +211,7 @@ def test_recycling_after_each_event_does_not_turn_threads_into_processes(simulat
     assert most_at_once(simulated) <= 2
 
 
+@pytest.mark.medium
 def test_a_thousand_queues_do_not_need_a_thousand_threads(stage):
     consumer = stage.consumer("--all", app="tests.apps.thousand")
     for first in range(0, 200, 20):

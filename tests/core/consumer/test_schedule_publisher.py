@@ -26,6 +26,7 @@ class Faulty(MemoryBroker):
         return super().newest(stream)
 
 
+@pytest.mark.medium
 def test_it_goes_on_after_an_unexpected_exception(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_until_it_has_published())
     assert "report: its schedule has failed, and begins again" in caplog.text
@@ -35,6 +36,7 @@ async def _until_it_has_published() -> None:
     await _publish_with(Faulty(), Schedule(seconds=0.2))
 
 
+@pytest.mark.medium
 def test_a_schedule_that_returns_begins_now(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_replace_and_return())
     assert "another consumer" not in caplog.text
@@ -53,6 +55,7 @@ async def _replace_and_return() -> None:
     assert datetime.fromisoformat(first["due"]) > returned
 
 
+@pytest.mark.medium
 def test_consumers_that_disagree_about_a_schedule_say_so_once(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_disagree(caplog))
     assert caplog.text.count("report: another consumer has the schedule 'every 0.3s'") == 1

@@ -5,11 +5,14 @@ import pty
 import socket
 import time
 
+import pytest
+
 from postroom.base.wire import headers as h
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
 
+@pytest.mark.medium
 def test_done_is_acknowledged_and_in_order(stage: Stage) -> None:
     stage.publish("plain", *({"n": n} for n in range(200)))
     consumer = stage.consumer("--queue", "plain")
@@ -19,6 +22,7 @@ def test_done_is_acknowledged_and_in_order(stage: Stage) -> None:
     assert stage.broker.figures("plain").dead == 0
 
 
+@pytest.mark.medium
 def test_a_failure_is_retried_then_buried_with_all_that_is_known(stage: Stage) -> None:
     before = time.time()
     (bad,) = stage.publish("plain", {"do": "fail", "n": 1}, headers={"tenant": "ada"})
@@ -42,6 +46,7 @@ def test_a_failure_is_retried_then_buried_with_all_that_is_known(stage: Stage) -
     assert flaky not in stage.reasons("plain")
 
 
+@pytest.mark.medium
 def test_rubbish_and_too_large_bodies_are_buried_at_once(stage: Stage) -> None:
     bad = stage.publish(
         "plain",
@@ -103,6 +108,7 @@ RAISED = {
 }
 
 
+@pytest.mark.medium
 def test_whatever_is_raised_is_a_failure(stage: Stage) -> None:
     bad = stage.publish("plain", *({"do": do} for do in RAISED))
     stage.publish("plain", {"n": "good"})
@@ -118,6 +124,7 @@ def test_whatever_is_raised_is_a_failure(stage: Stage) -> None:
     assert "another is started" not in stage.log(consumer)
 
 
+@pytest.mark.medium
 def test_noise_forks_and_threads_disturb_nothing(stage: Stage) -> None:
     stage.publish("plain", *({"do": do, "n": n} for n, do in enumerate(["noise", "fork"] * 5)))
     consumer = stage.consumer("--queue", "plain")
@@ -154,6 +161,7 @@ def test_a_worker_that_only_seems_to_consume_loses_nothing(simulated: SimulatedS
     assert "TypeError: the worker returned a coroutine" in reason
 
 
+@pytest.mark.medium
 def test_publishing_from_inside_consume(stage: Stage) -> None:
     stage.publish("sends", {"n": 1})
     stage.publish("tasks", {"do": "publish"})
@@ -163,6 +171,7 @@ def test_publishing_from_inside_consume(stage: Stage) -> None:
     stage.until(lambda: stage.empty("plain"))
 
 
+@pytest.mark.medium
 def test_a_line_an_event_on_a_terminal(stage: Stage) -> None:
     """Also for one that was done behind a longer one, and acknowledged before it was reported."""
     ids = stage.publish("plain", *({"n": n} for n in range(300)), {"do": "gate", "n": "gate"})

@@ -85,6 +85,7 @@ def test_a_higher_rate_speeds_up_a_backlog(restarts):
     assert len(model.run(210).starts) == 1000
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_more_consumers_speed_up_a_backlog(seed):
     model = Model(1, 1000, seed=seed).run(100)
@@ -92,6 +93,7 @@ def test_more_consumers_speed_up_a_backlog(seed):
     assert len(model.run(450).starts) == 1000
 
 
+@pytest.mark.medium
 def test_ten_times_the_backlog_is_not_ten_times_the_load():
     def postponed_per_second(backlog):
         model = Model(60, backlog).run(100)

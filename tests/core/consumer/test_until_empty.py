@@ -28,6 +28,7 @@ def run(stage, queues, *flags, **more):
     return consumer.poll()
 
 
+@pytest.mark.medium
 @MODES
 def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywhere, mode):
     stage = anywhere
@@ -41,6 +42,7 @@ def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywher
     assert stage.broker.delayed() == 2
 
 
+@pytest.mark.medium
 @MODES
 def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     anywhere.publish("limited", *({"n": n} for n in range(4)))
@@ -49,6 +51,7 @@ def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     assert sorted(anywhere.ns()) == list(range(6))
 
 
+@pytest.mark.medium
 def test_it_waits_for_events_that_it_has_postponed_for_a_limit(simulated):
     simulated.publish("by_key", *({"n": n} for n in range(260)), headers={h.LIMIT_KEY: "one"})
     assert run(simulated, ["by_key"]) == 0, simulated.log()
@@ -76,6 +79,7 @@ def test_it_publishes_a_tick_that_is_due_and_no_later_ones(simulated):
     assert len(simulated.ns()) > before
 
 
+@pytest.mark.medium
 def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
     anywhere.broker.declare("ordered", keys=True)
     anywhere.publish("ordered", {"do": "fail", "n": 1}, {"n": 2}, headers={h.KEY: "a"})
@@ -84,6 +88,7 @@ def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
     assert anywhere.ns() == [3]
 
 
+@pytest.mark.medium
 def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
     anywhere.publish("plain", {"do": "gate", "n": 1})
     anywhere.consumer("--queue=plain", app=APP)
@@ -100,6 +105,7 @@ def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulate
     assert simulated.ns() == [1]
 
 
+@pytest.mark.medium
 @MODES
 def test_a_paused_queue_is_a_failure_only_if_it_has_events(anywhere, mode):
     stage, queues = anywhere, ["plain", "limited"]
@@ -121,11 +127,13 @@ def test_a_worker_that_cannot_start_is_a_failure(simulated, others):
     assert "the queues may not be empty: the worker of broken cannot start" in simulated.log()
 
 
+@pytest.mark.medium
 def test_an_import_that_kills_its_process_is_a_failure(stage):
     assert run(stage, ["plain"], DIES="1") not in (0, None)
     assert "cannot be imported: the executor exited with status 3" in stage.log()
 
 
+@pytest.mark.medium
 @MODES
 def test_an_outbox_that_cannot_be_read_is_a_failure(stage, mode):
     assert run(stage, ["plain"], *mode, impatient=True, SHOP="missing/shop.db") == 1, stage.log()

@@ -38,6 +38,7 @@ def test_a_crash_in_a_batch_buries_only_its_event(simulated: SimulatedStage) -> 
     assert [each["ns"] for each in simulated.effects("batch")] == [[0]]
 
 
+@pytest.mark.medium
 def test_middleware_and_on_buried_run_on_the_loop_for_both_kinds_of_worker(stage: Stage) -> None:
     queues = ("single", "synchronous")
     bad = {stage.publish(queue, {"n": 1}, {"n": 2, "do": "fail"})[1] for queue in queues}
@@ -48,6 +49,7 @@ def test_middleware_and_on_buried_run_on_the_loop_for_both_kinds_of_worker(stage
     assert all(each["on_its_loop"] for each in stage.effects("around") + stage.effects("buried"))
 
 
+@pytest.mark.medium
 def test_the_time_limit_of_a_synchronous_worker_cancels_its_async_middleware(stage: Stage) -> None:
     (stalled,) = stage.publish("hasty", {"n": 1}, headers={"stall": True})
     stage.consumer("--queue", "hasty", app=APP)

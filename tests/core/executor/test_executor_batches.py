@@ -25,6 +25,7 @@ def test_a_batch_is_due_when_full_or_old(simulated: SimulatedStage) -> None:
     assert simulated.effects("batch done")[-1]["at"] - published >= 0.3, "it has waited for others"
 
 
+@pytest.mark.medium
 def test_a_batch_fails_alone(stage: Stage) -> None:
     bad = stage.publish("batch", *({"n": n, "do": "fail" if n in (7, 8, 33) else "ok"} for n in range(50)))
     bad = [bad[7], bad[8], bad[33]]
@@ -58,6 +59,7 @@ def test_events_that_are_done_never_run_again(
     assert_each_is_sent_once(simulated, queue, do, size, bad)
 
 
+@pytest.mark.medium
 def test_events_that_are_done_survive_the_death_of_a_real_executor(stage: Stage) -> None:
     assert_each_is_sent_once(stage, "mails", "os._exit", 8, 5)
 

@@ -13,6 +13,7 @@ from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage, children
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="only Linux tells what a process has inherited")
 @pytest.mark.parametrize(
     "flags",
@@ -62,6 +63,7 @@ print(peak())
 """
 
 
+@pytest.mark.medium
 def test_the_memory_of_a_parent_does_not_count() -> None:
     """It does in the numbers of Linux. So all executors of a consumer that was large once would be recycled."""
     held = bytearray(b"x") * 200_000_000

@@ -6,6 +6,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, children
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
 def test_four_at_once(stage: Stage, queue: str) -> None:
     stage.publish(queue, *({"do": "gate", "n": n} for n in range(4)), *({"n": n} for n in range(4, 40)))
@@ -16,6 +17,7 @@ def test_four_at_once(stage: Stage, queue: str) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_two_processes(stage: Stage) -> None:
     stage.publish("two", {"do": "gate", "n": 0}, {"do": "gate", "n": 1})
     consumer = stage.consumer("--queue", "two")
@@ -37,6 +39,7 @@ def test_small_queues_share_an_executor(simulated: SimulatedStage) -> None:
     assert len(simulated.effects("start")) == len(simulated.effects("stop")) == 1
 
 
+@pytest.mark.medium
 def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     """None waits in one consumer's hand while the other is idle: neither at first, nor when fast ones turn slow."""
     first = stage.consumer("--queue", "plain")
@@ -57,6 +60,7 @@ def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     assert len(stage.ns()) == 304
 
 
+@pytest.mark.medium
 def test_two_slow_events_go_to_two_new_consumers(stage: Stage) -> None:
     consumers = [stage.consumer("--queue", "other") for _ in range(2)]
     stage.until(lambda: stage.broker.figures("other").consumers == 2)

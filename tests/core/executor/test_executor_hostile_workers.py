@@ -3,10 +3,13 @@
 import os
 import signal
 
+import pytest
+
 from postroom.base.wire import headers as h
 from tests.core.consumer.stage import Stage, alive, children
 
 
+@pytest.mark.medium
 def test_an_exception_that_cannot_be_shown_costs_no_slot(stage: Stage) -> None:
     shown = {"delegating": "tests.apps.acts.Delegating: no inner", "syntax": "SyntaxError: bytes (page.tmpl, line 1)"}
     queues = ("threads", "tasks", "batch")
@@ -26,6 +29,7 @@ def test_an_exception_that_cannot_be_shown_costs_no_slot(stage: Stage) -> None:
     assert "another is started" not in stage.log(consumer)
 
 
+@pytest.mark.medium
 def test_a_worker_that_cancels_all_tasks_or_stops_the_loop(stage: Stage) -> None:
     """Some of its neighbours have not begun then, and others wait for something."""
     stage.publish("tasks", *({"do": "gate", "n": n} for n in range(2)))
@@ -49,6 +53,7 @@ def test_in_process(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_a_forked_child_ends_where_it_would_return(stage: Stage) -> None:
     queues = ("plain", "threads", "tasks")
     how = {
@@ -66,6 +71,7 @@ def test_a_forked_child_ends_where_it_would_return(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_what_a_worker_started_ends_with_its_executor(stage: Stage) -> None:
     stage.publish("plain", {"do": "leave a process"})
     consumer = stage.consumer("--queue", "plain")
@@ -76,6 +82,7 @@ def test_what_a_worker_started_ends_with_its_executor(stage: Stage) -> None:
     stage.until(lambda: not alive(child))
 
 
+@pytest.mark.medium
 def test_an_executor_that_begins_nothing_is_replaced(stage: Stage) -> None:
     """It was stopped with no event in hand, so no time limit runs."""
     stage.publish("threads", {"n": 0})
@@ -88,6 +95,7 @@ def test_an_executor_that_begins_nothing_is_replaced(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_a_signal_handler_that_outlives_its_event(stage: Stage) -> None:
     """It raises where nobody catches it, as no event is in hand: the executor is replaced."""
     stage.publish("plain", {"do": "alarm"})
@@ -98,6 +106,7 @@ def test_a_signal_handler_that_outlives_its_event(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
+@pytest.mark.medium
 def test_a_parent_that_has_blocked_or_ignores_signals(stage: Stage) -> None:
     (stage.folder / "start.py").write_text(
         "import os, signal, sys\n"

@@ -50,6 +50,7 @@ def crash(stage):
     stage.until(lambda: len(stage.dead("jobs")) > before)
 
 
+@pytest.mark.medium
 def test_the_application_is_imported_once_however_often_executors_die(stage):
     write(stage, "logging.basicConfig(filename=folder() / 'app.log'); statsd = socket.socket(type=socket.SOCK_DGRAM)")
     consumer = start(stage)
@@ -67,6 +68,7 @@ def test_the_application_is_imported_once_however_often_executors_die(stage):
     stage.until(lambda: not any(map(alive, processes)))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("left_behind", "why"),
     [
@@ -90,6 +92,7 @@ def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage
     assert why in stage.log()
 
 
+@pytest.mark.medium
 def test_a_thread_of_postroom_that_has_ended_does_not_prevent_forking(stage):
     """Such a thread creates the broker. Before Python 3.13, ``threading.enumerate`` lists it for ever."""
     ended = """
@@ -104,6 +107,7 @@ while os.path.exists(task):
     assert len(stage.effects("import")) == 1
 
 
+@pytest.mark.medium
 def test_each_executor_has_its_own_lock_and_position_in_a_file(stage):
     (stage.folder / "text").write_text("abc")
     files = """
@@ -126,6 +130,7 @@ ACTS["gate"] = use_files
     assert (len(stage.effects("import")), len(stage.effects("refused")), stage.ns("read")) == (1, 2, ["b"] * 3)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "handler", ["RotatingFileHandler(log, maxBytes=40, backupCount=3)", "TimedRotatingFileHandler(log, when='S')"]
 )
@@ -149,12 +154,14 @@ ACTS["ok"] = lambda event: logging.getLogger("app").warning("line %04d", event["
     assert len(stage.effects("import")) == 1
 
 
+@pytest.mark.medium
 def test_forking_can_be_turned_off(stage):
     write(stage)
     start(stage, "--no-fork")
     assert {each["pid"] for each in occupy(stage, 2)} == {each["pid"] for each in stage.effects("import")}
 
 
+@pytest.mark.medium
 def test_a_single_executor_gets_a_template_when_it_is_first_replaced(stage):
     write(stage, processes=1)
     consumer = start(stage)
@@ -168,6 +175,7 @@ def test_a_single_executor_gets_a_template_when_it_is_first_replaced(stage):
     assert len(stage.effects("import")) == 3
 
 
+@pytest.mark.medium
 def test_a_template_that_has_died_is_made_again(stage):
     write(stage)
     consumer = start(stage)
@@ -180,6 +188,7 @@ def test_a_template_that_has_died_is_made_again(stage):
     stage.until(lambda: templates(consumer.pid) not in ([], [first]))
 
 
+@pytest.mark.medium
 def test_only_a_successful_reload_changes_the_code_of_new_executors(stage):
     write(stage)
     consumer = start(stage)

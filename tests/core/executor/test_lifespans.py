@@ -10,6 +10,7 @@ APP = "tests.apps.resourceful"
 LIFE = ["plain starts", "app starts", "worker starts", "worker stops", "app ends", "plain ends"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("flags", "processes"), [((), 2), (("--in-process",), 1)])
 def test_each_process_runs_them_once_around_its_workers(stage: Stage, flags: tuple[str, ...], processes: int) -> None:
     stage.publish("single", {"n": 0, "do": "gate"}, *({"n": n} for n in range(1, 6)))
@@ -30,6 +31,7 @@ def test_each_process_runs_them_once_around_its_workers(stage: Stage, flags: tup
     assert "imports the application itself" not in stage.log(), "a lifespan does not prevent forking"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("trouble", "reason"),
     [
@@ -47,6 +49,7 @@ def test_a_bad_start_is_logged_and_costs_no_attempt(stage: Stage, trouble: str, 
     assert stage.effects("end")[0]["attempt"] == 1
 
 
+@pytest.mark.medium
 def test_an_executor_whose_lifespan_has_ended_is_replaced(stage: Stage) -> None:
     stage.publish("synchronous", {"n": 1})
     stage.consumer("--queue", "synchronous", app=APP)

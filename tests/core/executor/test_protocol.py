@@ -4,10 +4,13 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 from postroom.core.executor.protocol import READ_AT_ONCE, Frames, Start, StartFailed, Up, frame, new_scoreboard_file
 from testbed.waiting import PATIENCE
 
 
+@pytest.mark.medium
 def test_an_executor_refuses_a_consumer_of_another_version():
     """One that goes on while Postroom is updated has an older protocol than the executors that it starts."""
     consumer, inherited = socket.socketpair()

@@ -18,6 +18,7 @@ def lines(stage: Stage) -> list[dict[str, Any]]:
     return [json.loads(line) for line in stage.log().splitlines() if line != "printed"]
 
 
+@pytest.mark.medium
 @PLACES
 def test_every_line_is_json(stage: Stage, place: tuple[str, ...]) -> None:
     packages = stage.folder / "site-packages"
@@ -52,6 +53,7 @@ def test_every_line_is_json(stage: Stage, place: tuple[str, ...]) -> None:
     assert "never" not in told
 
 
+@pytest.mark.medium
 def test_lines_have_time_queue_and_event(stage: Stage) -> None:
     (one,) = stage.publish("talks", 7)
     batch = stage.publish("talks_in_batches", 1, 2, 3)
@@ -70,6 +72,7 @@ def test_lines_have_time_queue_and_event(stage: Stage) -> None:
         assert len(re.findall(rf"^\d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d {text}$", stage.log(), re.MULTILINE)) == 1, text
 
 
+@pytest.mark.medium
 @PLACES
 @pytest.mark.parametrize("how", ["basicConfig", "a handler"])
 def test_the_applications_own_logging_wins(stage: Stage, how: str, place: tuple[str, ...]) -> None:
@@ -107,6 +110,7 @@ def sell(event: int) -> None:
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "environment",
     [{}, {"DEBUG": "1"}, {"OWN": "1"}],

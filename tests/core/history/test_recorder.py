@@ -27,6 +27,7 @@ def store_at(stage):  # noqa: F811
     return HistoryStore(stage.broker, HistoryOptions())
 
 
+@pytest.mark.medium
 def test_every_attempt_of_a_burst_is_recorded(anywhere):  # noqa: F811
     began, store = time.time(), store_at(anywhere)
     ids = anywhere.publish("batches", *range(1500)) + anywhere.publish("mails", *range(4700, 5000))
@@ -41,6 +42,7 @@ def test_every_attempt_of_a_burst_is_recorded(anywhere):  # noqa: F811
     assert store_at(anywhere).gaps(["batches"], time.time()) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [[], ["--in-process"]])
 def test_a_queue_keeps_details_and_its_events_name_what_they_publish(stage, flags):  # noqa: F811
     store = store_at(stage)
@@ -64,6 +66,7 @@ def test_a_queue_keeps_details_and_its_events_name_what_they_publish(stage, flag
     assert (child.queue, child.parent_queue, child.fields) == ("mails", "orders", {".": ["2"]})
 
 
+@pytest.mark.medium
 def test_a_stream_gets_no_reason_that_only_looks_like_a_type(anywhere):  # noqa: F811
     store = store_at(anywhere)
     ids = anywhere.publish("orders", *({"do": do} for do in ("bury", "retry", "bury with a type", "fail")))
@@ -78,6 +81,7 @@ def test_a_stream_gets_no_reason_that_only_looks_like_a_type(anywhere):  # noqa:
         assert kinds[:2] == [["the worker buried it"], ["all 2 attempts failed, the last with McDonald", "McDonald"]]
 
 
+@pytest.mark.medium
 def test_log_lines_are_kept_as_filters_have_left_them(stage):  # noqa: F811
     (event,) = stage.publish("orders", {"order": 1, "log": 0, "do": "log secrets"})
     consumer = stage.consumer("--queue", "orders", app=APP)
@@ -86,6 +90,7 @@ def test_log_lines_are_kept_as_filters_have_left_them(stage):  # noqa: F811
     assert [line.text for line in store_at(stage).find(id=event)[0].log] == ["card ****", "password ****"]
 
 
+@pytest.mark.medium
 def test_crashes_and_what_a_shutdown_cuts_off_are_recorded(stage):  # noqa: F811
     (crashing,) = stage.publish("orders", {"do": "crash"})
     consumer = stage.fork("-c", PATIENT_FLUSH + MAIN, "process_queue", "--app", APP, "--queue=orders", "--grace=0.1")
@@ -105,6 +110,7 @@ def test_crashes_and_what_a_shutdown_cuts_off_are_recorded(stage):  # noqa: F811
     assert cut.seconds >= 0.1
 
 
+@pytest.mark.medium
 def test_consumers_that_are_killed_or_record_nothing_leave_a_gap(stage):  # noqa: F811
     store = store_at(stage)
     stage.publish("mails", 1)
@@ -125,6 +131,7 @@ def delivery(id):
     return [Delivery("mails", Message(id, b"1", {}, time.time()), 0, None)]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("limit", ["MAX_BUFFERED", "MAX_UNWRITTEN"])
 def test_a_store_that_is_away_blocks_nothing_and_the_overflow_is_a_gap(stage, monkeypatch, limit):  # noqa: F811
     monkeypatch.setattr(recorder, limit, 4000)

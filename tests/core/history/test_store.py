@@ -79,6 +79,7 @@ def test_attempts_are_found_by_whole_values_newest_first(store):
     assert ids(store.find(since=store.find(id="b")[0].ended)) == ["c", "a", "b"]
 
 
+@pytest.mark.medium
 @anywhere
 def test_pages_have_each_attempt_once_although_many_ended_at_the_same_time(store):
     now = time.time()
@@ -118,6 +119,7 @@ def test_gaps_say_what_is_not_known(broker, store, monkeypatch):
     assert [gap.kind for gap in HistoryStore(broker, HistoryOptions("off")).gaps(since=now)] == ["off"]
 
 
+@pytest.mark.medium
 @in_tables
 def test_merging_keeps_every_attempt_and_old_ones_are_deleted(broker, store):
     write(store, attempt("old", ago=8 * 86400))
@@ -132,6 +134,7 @@ def test_merging_keeps_every_attempt_and_old_ones_are_deleted(broker, store):
     assert len(broker.history_tables().candidates(None, 0, time.time())) == 1
 
 
+@pytest.mark.medium
 @in_tables
 def test_the_history_stays_within_its_size_and_admits_what_it_has_deleted(broker):
     store = HistoryStore(broker, HistoryOptions(size=3_000_000))

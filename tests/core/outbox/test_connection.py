@@ -66,6 +66,7 @@ def doors(database: Database) -> Iterator[list[Any]]:
     engine.dispose()
 
 
+@pytest.mark.medium
 def test_a_commit_publishes_and_a_rollback_does_not(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     with doors(database) as handed_over, shop.relaying():
         expected: list[Any] = []
@@ -84,6 +85,7 @@ def test_a_commit_publishes_and_a_rollback_does_not(database: Database, shop: Sh
         assert shop.broker.figures("jobs").delayed == len(handed_over)
 
 
+@pytest.mark.medium
 def test_much_at_once(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     large = Queue[Any]("large", max_bytes=1 << 21)
     connection = database.connect()
@@ -96,6 +98,7 @@ def test_much_at_once(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
         assert [json.loads(message.body)[0] for message in shop.arrived("large", 3)] == ["a", "b", "c"]
 
 
+@pytest.mark.medium
 def test_connections_of_a_pool_do_for_the_relay(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     shop.connects_by(shop.pooled)
     engine = create_engine(database.url)
@@ -133,6 +136,7 @@ def test_in_autocommit_it_is_committed_at_once(database: Database, shop: Shop, j
         assert [message.body for message in shop.arrived("jobs", 1)] == [b"1"]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_transactions_of_sqlite_however_they_are_begun(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     path = database.django["NAME"]
@@ -197,6 +201,7 @@ class Instrumented:
         return getattr(self._wrapped, name)
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_a_connection_that_is_instrumented(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     with contextlib.closing(database.connect()) as connection:

@@ -91,6 +91,7 @@ def test_the_transaction_writes_to_the_broker(shop: Shop, kind: str) -> None:
     asyncio.run(publish_and_cancel(shop, kind))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("database", "kind"),
     [

@@ -8,6 +8,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from postroom import Queue, configure, queue_json_publish
 from postroom.core.runtime.runtime import broker
 from postroom.errors import PublishUnknown
@@ -17,6 +19,7 @@ from tests.brokers.conformance.site import ids
 from tests.core.publish.conftest import Place
 
 
+@pytest.mark.medium
 def test_destructors_publish(place: Place) -> None:
     queue = Queue("destructors", int)
 

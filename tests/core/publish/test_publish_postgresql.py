@@ -48,6 +48,7 @@ IN_ORDER = "SELECT id FROM postroom.events WHERE lane = 'mails' ORDER BY seq"
 WAITING_TO_WRITE = "SELECT pid FROM pg_locks WHERE NOT granted AND mode = 'RowExclusiveLock'"
 
 
+@pytest.mark.medium
 def test_a_restart_of_the_server_is_not_noticed(
     postgres_server: Postgres, database: Database, broker: Broker
 ) -> None:
@@ -57,6 +58,7 @@ def test_a_restart_of_the_server_is_not_noticed(
     assert rows(database, IN_ORDER) == ids([*sent, first])
 
 
+@pytest.mark.medium
 def test_nothing_that_is_confirmed_is_lost_with_the_server(
     postgres_server: Postgres, database: Database, broker: Broker
 ) -> None:
@@ -109,6 +111,7 @@ def test_the_outcome_is_unknown_if_the_answer_to_the_commit_is_lost(
         assert isinstance(publishing.exception(), PublishUnknown), "the event is in the queue"
 
 
+@pytest.mark.medium
 def test_a_server_that_does_not_answer(database: Database, broker: Broker) -> None:
     broker.publish("mails", [message()], 0, PATIENCE)
     with psycopg.connect(database.url.replace("+psycopg", "")) as locks:
@@ -120,6 +123,7 @@ def test_a_server_that_does_not_answer(database: Database, broker: Broker) -> No
     broker.publish("mails", [message()], 0, PATIENCE)
 
 
+@pytest.mark.medium
 def test_a_timeout_names_why_the_earlier_attempts_have_failed(
     postgres_server: Postgres, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,6 +137,7 @@ def test_a_timeout_names_why_the_earlier_attempts_have_failed(
         timed_out.set()
 
 
+@pytest.mark.medium
 def test_without_a_server(postgres_server: Postgres, database: Database, broker: Broker) -> None:
     postgres_server.stop()
     try:
@@ -148,6 +153,7 @@ def test_without_a_server(postgres_server: Postgres, database: Database, broker:
     assert rows(database, IN_ORDER) == [event.id]
 
 
+@pytest.mark.medium
 def test_an_event_that_cannot_be_kept_fails_alone(database: Database, broker: Broker) -> None:
     broker.publish("mails", [message()], 0, PATIENCE)
     bad = message()
@@ -173,6 +179,7 @@ def test_an_event_that_cannot_be_kept_fails_alone(database: Database, broker: Br
     assert len(rows(database, IN_ORDER)) == 4
 
 
+@pytest.mark.medium
 def test_tables_that_are_gone_are_made_again(database: Database, broker: Broker) -> None:
     broker.publish("mails", [message()], 0, PATIENCE)
     with psycopg.connect(database.url.replace("+psycopg", "")) as connection:
@@ -182,6 +189,7 @@ def test_tables_that_are_gone_are_made_again(database: Database, broker: Broker)
     assert rows(database, "SELECT name FROM postroom.queues") == ["mails"]
 
 
+@pytest.mark.medium
 def test_after_a_fork(database: Database, broker: Broker) -> None:
     broker.publish("mails", [first := message()], 0, PATIENCE)
 
@@ -196,6 +204,7 @@ def test_after_a_fork(database: Database, broker: Broker) -> None:
     assert (len(there), there[0], there[-1]) == (4, first.id, last.id)
 
 
+@pytest.mark.medium
 def test_a_process_that_ends_at_once_has_still_woken_the_consumers(
     postgres_server: Postgres, database: Database, broker: Broker
 ) -> None:

@@ -16,6 +16,7 @@ def shop(local):
     return local
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [(), ("--in-process",)])
 def test_a_consumer_names_the_factory_that_has_not_run(shop, options):
     (shop.folder / "shop/__init__.py").write_text(FACTORY)
@@ -26,6 +27,7 @@ def test_a_consumer_names_the_factory_that_has_not_run(shop, options):
     assert "--app shop:create_app" in log
 
 
+@pytest.mark.medium
 def test_commands_name_the_module_that_only_the_web_server_imports(shop):
     (shop.folder / "shop/web.py").write_text("from postroom import configure\nconfigure(broker='sqlite:///web.db')")
     assert "shop/web.py, line 2, has not run" in shop.command("queues").err

@@ -63,6 +63,7 @@ def commit(its: BackgroundRelay, session: Any, *queues: str, number: int = 1) ->
         its.put("shop", queue)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_queue_that_does_not_confirm_keeps_no_other(
     its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, mended: threading.Event
@@ -77,6 +78,7 @@ def test_a_queue_that_does_not_confirm_keeps_no_other(
     assert [message.body for message in broker.peek("sick", 10)] == [b"1"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_who_waits_notices_when_the_courier_gets_stuck_only_then(
     its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, mended: threading.Event
@@ -99,6 +101,7 @@ def test_a_lock_that_is_held_for_long_keeps_no_other(
     its.settle("held", PATIENCE)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_all_of_two_threads_leaves_once_and_in_order(
     its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
@@ -111,6 +114,7 @@ def test_all_of_two_threads_leaves_once_and_in_order(
     assert [int(message.body) for message in broker.peek("jobs", 1000)] == list(range(200))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_nothing_is_left_that_comes_when_the_thread_ends(
     its: BackgroundRelay, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
@@ -160,6 +164,7 @@ def test_nothing_waits_in_tables_that_are_gone(
     assert "published again" not in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_signal_handler_interrupts_a_commit_anywhere(
     broker: MemoryBroker, database: Server, outbox: OutboxDatabase
@@ -204,6 +209,7 @@ def outbox_is_empty(session: Any) -> bool:
     return session.execute("SELECT count(*) FROM postroom_outbox").fetchone() == (0,)  # type: ignore[no-any-return]
 
 
+@pytest.mark.medium
 def test_it_publishes_what_greenlets_commit(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.core.relay.greenlets", str(tmp_path / "shop.db")]
     subprocess.run(command, check=True, timeout=PATIENCE)

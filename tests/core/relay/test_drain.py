@@ -102,6 +102,7 @@ def test_a_clock_that_is_set_back_makes_no_delay_longer(
     assert numbers(broker) == [1]
 
 
+@pytest.mark.medium
 def test_one_at_a_time_whoever_drains(
     jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
@@ -363,6 +364,7 @@ def test_relays_tell_that_they_run(outbox: OutboxDatabase, session: Any, off: fl
     assert cursor.fetchone()[0] == 0, "who has ended is forgotten"
 
 
+@pytest.mark.medium
 def test_large_events_are_not_all_held_at_once(
     jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:

@@ -68,6 +68,7 @@ def bodies(broker: MemoryBroker, queue: str) -> list[bytes]:
     return [message.body for message in broker.peek(queue, 1000)]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("meta", ["none of ours", '{"id":""}'])
 def test_what_is_wrong_with_one_queue_keeps_no_other(
     broker: MemoryBroker,
@@ -101,6 +102,7 @@ def test_a_row_that_another_program_has_written_as_text(
         eventually(lambda: bodies(broker, "a") == ['"Zoë"'.encode()])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_broker_that_takes_one_queue_only(
     broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
@@ -123,6 +125,7 @@ def test_a_broker_that_takes_one_queue_only(
         eventually(lambda: bodies(broker, "a"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_one_that_takes_its_time_to_fail_keeps_no_other(
     broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
@@ -205,6 +208,7 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
     assert "postroom-relay-away has not ended in 0.2 s, and is left" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_mistake_ends_it(database: Server) -> None:
     def fails() -> OutboxDatabase:

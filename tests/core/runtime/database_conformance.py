@@ -200,6 +200,7 @@ def test_a_known_id_is_acknowledged_without_running(
 IDS = ["ab", "AB", "Ab", "áb", "ab ", "ß", "ss", "x" * 128, "X" * 128, "#" + "0" * 64, "AB ", "\N{BLACK HEART SUIT}"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["single", "batches"])
 def test_ids_that_a_collation_takes_for_one(app: Application, books: Books, postroom: Room, queue: str) -> None:
     for _ in range(2):
@@ -225,6 +226,7 @@ def test_what_is_raised_takes_the_record_back(
     assert (entries(app), recorded(app)) == ([1] * expected.done, ["A"] * expected.done)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["single", "batches"])
 def test_no_fault_has_a_second_effect(app: Application, books: Books, postroom: Room, queue: str) -> None:
     queue_json_publish_many(queue, [(number, "ok") for number in range(30)])
@@ -277,6 +279,7 @@ def test_a_request_is_refused(app: Application, books: Books) -> None:
     assert entries(app) == []
 
 
+@pytest.mark.medium
 def test_a_cancelled_event_never_runs(app: Application, books: Books, postroom: Room) -> None:
     publish("single", 1, "A")
     publish("single", 2, "B")
@@ -371,6 +374,7 @@ def test_ids_count_as_new_if_their_worker_commits_by_itself_and_then_fails(
     assert "q: the worker is once=True, but it committed its transaction itself" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("ids", "left"), [("A", []), ("CBA", [0, 1])])
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_concurrent_duplicate_waits_for_the_first(
@@ -461,6 +465,7 @@ def test_a_duplicate_that_may_wait_no_longer_is_put_off(app: Application, ids: s
     record(app, inbox, "A", lambda _: in_thread(app, second).result(PATIENCE))
 
 
+@pytest.mark.medium
 def test_a_worker_that_locks_sqlite_for_long_is_named_but_not_each_time(
     app: Application, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,6 +94,7 @@ def test_a_swapped_runtime_takes_its_declarations_settings_and_extensions_with_i
     assert extension not in outer.extensions.installed
 
 
+@pytest.mark.medium
 def test_a_plain_worker_imports_no_built_in_extension() -> None:
     program = """
 import sys

@@ -113,6 +113,7 @@ def shop(tmp_path: Path) -> Shop:
     return Shop(tmp_path)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("top", "flags", "file"),
     [
@@ -131,12 +132,14 @@ def test_children_of_an_executor_use_its_broker(shop: Shop, top: str, flags: lis
     assert shop.mails() == {file: 4}
 
 
+@pytest.mark.medium
 def test_children_that_import_the_settings_use_them(shop: Shop) -> None:
     shop.write("postroom.configure(broker='sqlite:///own.db')")
     assert shop.run("", "shop.everywhere()") == ["published"] * 4
     assert shop.mails() == {"own.db": 4}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("settings", "file"), [("broker='sqlite:///own.db'", "own.db"), ("namespace='eu'", "postroom.eu.db")]
 )
@@ -149,6 +152,7 @@ def test_children_that_miss_a_call_of_configure_refuse(shop: Shop, settings: str
     assert shop.mails() == {file: 1}
 
 
+@pytest.mark.medium
 def test_a_pool_refuses_the_settings_that_its_parent_has_replaced(shop: Shop) -> None:
     shop.write("postroom.configure(broker='sqlite:///production.db')")
     [outcome] = shop.run("postroom.configure(broker='sqlite:///test.db')", "[shop.in_pool('spawn')]")
@@ -156,6 +160,7 @@ def test_a_pool_refuses_the_settings_that_its_parent_has_replaced(shop: Shop) ->
     assert shop.mails() == {}
 
 
+@pytest.mark.medium
 def test_a_child_with_settings_of_its_own_keeps_them(shop: Shop) -> None:
     children = """[
         shop.in_subprocess("shop.postroom.configure(broker='sqlite:///configured.db')"),
@@ -168,6 +173,7 @@ def test_a_child_with_settings_of_its_own_keeps_them(shop: Shop) -> None:
     assert shop.mails() == {"configured.db": 1, "postroom.db": 2, "variable.db": 1, "postroom.eu.db": 1}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("first", "advice"),
     [
@@ -184,6 +190,7 @@ def test_a_password_is_not_passed_on(shop: Shop, first: str, advice: str) -> Non
     assert "made-up-password" not in outcome + environment
 
 
+@pytest.mark.medium
 def test_children_of_django_refuse_until_they_set_it_up(shop: Shop) -> None:
     shop.use_django(BROKER="sqlite:///own.db")
     pools = "[shop.in_pool('forkserver'), shop.in_pool('forkserver', django.setup)]"
@@ -193,6 +200,7 @@ def test_children_of_django_refuse_until_they_set_it_up(shop: Shop) -> None:
     assert shop.mails() == {"own.db": 1}
 
 
+@pytest.mark.medium
 def test_children_of_django_need_no_setup_for_the_same_file(shop: Shop) -> None:
     shop.use_django()
     assert shop.run("import django; django.setup()", "[shop.in_pool('spawn')]") == ["published"]
@@ -200,6 +208,7 @@ def test_children_of_django_need_no_setup_for_the_same_file(shop: Shop) -> None:
     assert shop.mails() == {"postroom.db": 2}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("settings", [{"BROKER": WITH_PASSWORD}, {"BROKER": "database"}, {"NAMESPACE": "eu"}])
 def test_a_script_that_has_not_set_up_django_refuses(shop: Shop, settings: dict[str, str]) -> None:
     shop.use_django(**settings)
@@ -209,11 +218,13 @@ def test_a_script_that_has_not_set_up_django_refuses(shop: Shop, settings: dict[
     assert shop.mails() == {}
 
 
+@pytest.mark.medium
 def test_the_settings_module_of_another_project_is_ignored(shop: Shop) -> None:
     shop.environment["DJANGO_SETTINGS_MODULE"] = "another.settings"
     assert shop.run("", "[shop.publish()]") == ["published"]
 
 
+@pytest.mark.medium
 def test_children_of_a_test_refuse(shop: Shop) -> None:
     shop.write("postroom.configure(broker='sqlite:///own.db')")
     (shop.folder / "test_shop.py").write_text(

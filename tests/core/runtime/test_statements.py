@@ -241,6 +241,7 @@ class Shop:
             return int(cursor.fetchone()[0])
 
 
+@pytest.mark.medium
 @frameworks
 def test_a_time_limit_ends_the_statement_wherever_it_runs(tmp_path: Path, framework: str, database: Database) -> None:
     shop = Shop(tmp_path, framework, database)
@@ -260,6 +261,7 @@ def test_a_time_limit_ends_the_statement_wherever_it_runs(tmp_path: Path, framew
         eventually(lambda: shop.running() == 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("database", "schemes"),
     [
@@ -307,6 +309,7 @@ def test_cancelling_a_running_event_ends_its_statement(tmp_path: Path, database:
         eventually(lambda: shop.running() == 0)
 
 
+@pytest.mark.medium
 @on_sqlite
 @frameworks
 def test_a_thread_that_is_still_busy_gets_no_more_work(tmp_path: Path, framework: str, database: Database) -> None:

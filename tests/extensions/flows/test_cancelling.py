@@ -117,6 +117,7 @@ def test_a_flow_that_begins_during_the_call_does_not_outrun_the_signal(postroom)
     assert effects == ["charge", "refund"]
 
 
+@pytest.mark.medium
 def test_a_notification_after_the_cancellation_does_not_end_the_wait(postroom):
     @flow("shop")
     async def sell(run):

@@ -100,6 +100,7 @@ ORDER = Program(
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=pytest.mark.slow)])
 def test_any_program_survives_any_history(examples):
     def draw(use):
@@ -121,6 +122,7 @@ def test_any_program_survives_any_history(examples):
         raise
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
 @pytest.mark.parametrize("interval", [7, pytest.param(1, marks=pytest.mark.slow)])
 def test_an_order_survives_a_fault_at_any_point(fault, interval):
@@ -133,6 +135,7 @@ def test_regression(name):
     play(*REGRESSIONS[name])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("added", ["mail", "sms"])
 def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is_async):

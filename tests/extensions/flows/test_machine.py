@@ -1,5 +1,6 @@
 """The invariants of the state machine, for any order of inputs."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +28,7 @@ START = Message("order-7", b"7", {}, 5.0)
 SUSPENSIONS = [Suspension("sleep", until=9.0), Suspension("pack", 3), Suspension("wait_for paid", 0, {"paid": 0})]
 
 
+@pytest.mark.medium
 @settings(derandomize=True, database=None, deadline=None, max_examples=300)
 @given(st.data())
 def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):

@@ -79,6 +79,7 @@ def test_caught_failures_are_failures(run):
     assert sum(flows.waits) == 1  # the start of "parallel", but not its continuation
 
 
+@pytest.mark.medium
 def test_a_timeline_outlasts_its_flow_until_it_is_erased(run, capsys):
     run("inline", "parallel", "many", "dropped", "cancelled")
     results_of(broker(), "orders").forget("inline")  # as when its result expires
@@ -98,6 +99,7 @@ def test_a_timeline_outlasts_its_flow_until_it_is_erased(run, capsys):
     assert steps("many")
 
 
+@pytest.mark.medium
 def test_a_dead_flow_names_its_step(run, capsys):
     run("dead", "dead-parallel", "refunded-dead")
     assert states(steps("dead")) == ["charge done", "insure failed"]
@@ -111,6 +113,7 @@ def test_a_dead_flow_names_its_step(run, capsys):
     assert groups == [("2", f"insure: {ERROR}"), ("1", f"book: {ERROR}")]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_an_async_flow_records_its_caught_step(kind, request, tmp_path, monkeypatch):
     app = "tests.apps.rentals"

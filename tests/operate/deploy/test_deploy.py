@@ -15,6 +15,7 @@ import pytest
 
 from postroom.base.policy.checks import CheckState
 from postroom.cli.explain import paragraph
+from testbed.installed import require_program
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import children
@@ -135,6 +136,7 @@ def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project
     assert (units + programs).count(" --grace=8 ") == (units + programs).count(" process_queue ")
 
 
+@pytest.mark.medium
 def test_two_applications_on_one_server_share_no_name(local: Project) -> None:
     """Otherwise the files of the second would replace those of the first, and its workers."""
     add_queue(local, "kettles", ", dedicated=True")
@@ -175,6 +177,7 @@ def test_systemd_lets_the_programs_write_a_bound_sqlite_database(local: Project)
     assert "ReadWritePaths=-/srv/shop/instance\n" in local.ok("deploy", "systemd")
 
 
+@pytest.mark.medium
 def test_what_came_from_the_environment_is_in_the_file_and_what_the_application_says_is_not(local: Project) -> None:
     passed_on(local, POSTROOM_PUBLISH_TIMEOUT="2.5", POSTROOM_BROKER="sqlite:///one.db")
     where = f"sqlite:///{local.folder}/one.db"
@@ -202,6 +205,7 @@ def test_the_settings_of_the_history_are_passed_on_without_a_password(local: Pro
     assert "hunter2" not in refused.out + refused.err
 
 
+@pytest.mark.medium
 def test_no_file_holds_a_password(local: Project) -> None:
     for setting, url in (("BROKER", "amqp://app:hunter2@mq1/prod"), ("MANAGEMENT", "http://app:hunter2@mq1:15672")):
         passed_on(local, **{"POSTROOM_BROKER": "amqp://app@mq1/prod", f"POSTROOM_{setting}": url})
@@ -299,6 +303,7 @@ def test_systemd_accepts_it(local: Project, systemd: None, tmp_path: Path) -> No
     assert "postroom" not in verified.stderr
 
 
+@pytest.mark.medium
 def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0postroom-test-{os.getpid()}")
@@ -326,6 +331,7 @@ def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Pat
         assert [heard[0], heard[-1], *set(heard[1:-1])] == [b"READY=1", b"STOPPING=1", b"WATCHDOG=1"]
 
 
+@pytest.mark.medium
 def test_cron_lines_write_the_state_files(local: Project, tmp_path: Path) -> None:
     lines = [line for line in local.ok("deploy", "cron", "--user", "nobody").splitlines() if line.startswith("*")]
     assert len(lines) == 3
@@ -341,6 +347,7 @@ def test_cron_lines_write_the_state_files(local: Project, tmp_path: Path) -> Non
         assert f"POSTROOM {check.upper()}" in (tmp_path / check).read_text()
 
 
+@pytest.mark.medium
 def test_prometheus_accepts_it(local: Project, tmp_path: Path) -> None:
     (local.folder / "shop" / "__init__.py").write_text(OUTBOX)
     printed = local.ok("deploy", "prometheus")
@@ -352,9 +359,7 @@ def test_prometheus_accepts_it(local: Project, tmp_path: Path) -> None:
     runbooks = re.findall(r"runbook: postroom help (\S+)", files["rules.yml"])
     assert len(runbooks) == files["rules.yml"].count("alert: ")
     assert all(map(paragraph, runbooks))
-    tool = shutil.which("promtool")
-    if tool is None:
-        pytest.skip("promtool is not installed: apt install prometheus")
+    require_program(tool := "promtool", "prometheus")
     for what, name in (("config", "scrape.yml"), ("rules", "rules.yml")):
         (tmp_path / name).write_text(files[name])
         done = subprocess.run([tool, "check", what, tmp_path / name], capture_output=True, text=True, check=False)

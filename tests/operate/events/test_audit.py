@@ -39,6 +39,7 @@ def test_a_change_that_cannot_be_recorded_is_logged(tmp_path: Path, caplog: pyte
     assert "grace has paused mails, but the audit log could not record it" in caplog.text
 
 
+@pytest.mark.medium
 def test_the_command_says_when_it_omits_older_changes(local: Project) -> None:
     with closing(connect(local.broker)) as broker:
         for _ in range(50):

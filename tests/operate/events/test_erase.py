@@ -43,6 +43,7 @@ def events() -> list[Message]:
     return [Message(new_id(), json.dumps({"to": each}).encode(), {}, time.time()) for each in PEOPLE]
 
 
+@pytest.mark.medium
 def test_one_person_is_erased_from_all_queues_and_nobody_else(project: Project, request) -> None:
     if project.broker.startswith("amqp"):  # the search would also find the events of other tests
         project.broker = project.environment["POSTROOM_BROKER"] = request.getfixturevalue("rabbit_vhost")
@@ -68,6 +69,7 @@ def test_one_person_is_erased_from_all_queues_and_nobody_else(project: Project, 
     assert f"delayed events of {queue} (1)" in audit
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_vhost: str) -> None:
     """An event that was delivered twice would run in isolation."""
@@ -82,6 +84,7 @@ def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_
     assert max(each.headers.get("x-delivery-count", 0) for each in left) <= 1
 
 
+@pytest.mark.medium
 def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     queues = tmp_path / "shop" / "queues.py"
@@ -161,6 +164,7 @@ def test_a_consumer_that_is_behind_and_falls_silent_is_reported(simulated, monke
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_the_hook_of_the_apps_does_not_make_a_publish_import_the_orm(tmp_path):
     code = (
         "import sys, postroom.processors; from postroom import Queue, queue_json_publish\n"
@@ -189,6 +193,7 @@ def test_an_extension_erases_its_own_store_and_one_that_fails_stops_no_other(own
     assert "The notes could not be searched to the end: they are locked" in report.left
 
 
+@pytest.mark.medium
 def test_an_event_whose_attempt_fails_during_the_search_is_erased(
     own_registry: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +278,7 @@ def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simula
     assert erase_value(simulated.broker, Value("ada-4711"), delete=False).counts == {}
 
 
+@pytest.mark.medium
 def test_it_says_that_a_field_does_not_match_a_positional_argument(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     shop.ok("relay", "--create-tables")
@@ -282,6 +288,7 @@ def test_it_says_that_a_field_does_not_match_a_positional_argument(tmp_path: Pat
     assert sum(json.loads(shop.ok("erase", "args=4711", "--yes", "--json"))["erased"].values()) == 1
 
 
+@pytest.mark.medium
 def test_a_field_is_erased_from_a_payload_that_the_history_has_truncated(local: Project) -> None:
     queues = local.folder / "shop" / "queues.py"
     queues.write_text(queues.read_text().replace("max_attempts=1", "keep_details=True"))
@@ -294,6 +301,7 @@ def test_a_field_is_erased_from_a_payload_that_the_history_has_truncated(local: 
         assert [each.payload[:11] for each in store_of(its).find() if each.payload] == [b'{"team": 78']
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ensure_ascii", [False, True])
 def test_a_field_matches_exactly_wherever_its_payload_is_truncated(ensure_ascii: bool) -> None:
     data = {

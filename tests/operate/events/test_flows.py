@@ -72,6 +72,7 @@ def steps(event: str) -> dict[str, FlowStep]:
     return {step.name: step for step in its.steps}
 
 
+@pytest.mark.medium
 def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, order: str) -> None:
@@ -171,6 +172,7 @@ def test_only_the_current_turn_is_shown(postroom: Room) -> None:
     }
 
 
+@pytest.mark.medium
 def test_a_leftover_timer_does_not_hide_the_dead_letter(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, order: str) -> None:

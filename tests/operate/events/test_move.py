@@ -60,6 +60,7 @@ def letters(broker: Broker, queue: str) -> list[Message]:
     return found
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("brokers", WAYS, indirect=True)
 def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Broker, Broker]) -> None:
     old, new = brokers
@@ -151,6 +152,7 @@ def test_what_the_applications_database_remembers_stays(
         assert [each.results for each in move_events(*brokers, ["orders"], PATIENCE, lambda _: None)] == [0]
 
 
+@pytest.mark.medium
 def test_the_doctor_finds_what_was_left_and_the_command_moves_it(local: Project) -> None:
     payload = '{"email": "ada@example.com", "team": 13}'
     local.ok("publish", local.invites, payload)

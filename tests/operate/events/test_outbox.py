@@ -62,6 +62,7 @@ def sees(project: Project, *words: str) -> Result:
     return check(project, "outbox", *words)
 
 
+@pytest.mark.medium
 def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
     result = sees(shop)
     assert result.status == 1
@@ -93,6 +94,7 @@ def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
     assert sees(shop).status == 1
 
 
+@pytest.mark.medium
 def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
     shop.commit(shop.invites, [45])
     connection = sqlite3.connect(shop.file)
@@ -107,6 +109,7 @@ def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
     assert shop.command("check", "outbox", "--warning", "60", "--critical", "40").status == 3
 
 
+@pytest.mark.medium
 def test_the_problem_counts_the_events_so_that_alerts_notice_growth(shop: Shop) -> None:
     shop.commit(shop.invites, [45, 44, 43])
     program = (
@@ -117,6 +120,7 @@ def test_the_problem_counts_the_events_so_that_alerts_notice_growth(shop: Shop) 
     assert printed == b"[3]\n"
 
 
+@pytest.mark.medium
 def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
     shop.ok("publish", shop.invites, '{"email": "ada@example.com", "team": 1}')
     shop.commit(shop.invites, [45, 3])
@@ -148,6 +152,7 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
     assert shop.command("queues", "--json").out.count('"outbox":null') == 2
 
 
+@pytest.mark.medium
 def test_the_doctor_looks_at_it(shop: Shop) -> None:
     assert "it is empty; no relay runs" in shop.ok("doctor")
     shop.commit(shop.invites, [70, 3])
@@ -190,6 +195,7 @@ def test_a_search_that_finds_nothing_points_to_it(shop: Shop) -> None:
     assert told not in said("search", "ada@example.com", "--queue", shop.idle)
 
 
+@pytest.mark.medium
 def test_run_has_a_relay(shop: Shop) -> None:
     shop.commit(shop.invites, [45])
     process = shop.start("run")
@@ -205,6 +211,7 @@ def test_run_has_a_relay(shop: Shop) -> None:
     assert sees(shop).status == 1, "it has ended with the others"
 
 
+@pytest.mark.medium
 def test_the_files_for_production_have_a_relay(shop: Shop) -> None:
     supervisor = shop.ok("deploy", "supervisor")
     assert "programs=postroom-shop-relay,postroom-shop-shared\n" in supervisor
@@ -218,6 +225,7 @@ def test_the_files_for_production_have_a_relay(shop: Shop) -> None:
     assert 'POSTROOM_OUTBOX="shop:connect"' in shop.ok("deploy", "supervisor")
 
 
+@pytest.mark.medium
 def test_an_application_without_one_has_nothing_of_it(local: Project) -> None:
     for output in ("supervisor", "systemd", "cron", "nagios"):
         assert "relay" not in local.ok("deploy", output)
@@ -246,6 +254,7 @@ def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
     assert "has no outbox" in result.out
 
 
+@pytest.mark.medium
 def test_a_relay_ends_in_the_middle_of_a_publish(shop: Shop) -> None:
     shop.commit(shop.invites, [1])
     with socket.create_server(("127.0.0.1", 0)) as silent:

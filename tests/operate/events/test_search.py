@@ -53,6 +53,7 @@ def event(payload: object, headers: Headers | None = None) -> Message:
     return Message(new_id(), json.dumps(payload).encode(), headers or {}, time.time())
 
 
+@pytest.mark.medium
 def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project: Project, request) -> None:
     if project.broker.startswith("amqp"):  # the history and the delayed events of other tests would be found too
         project.broker = project.environment["POSTROOM_BROKER"] = request.getfixturevalue("rabbit_vhost")
@@ -177,6 +178,7 @@ def test_quotes_and_a_number_sign_neither_widen_a_search_nor_hide_an_id(broker: 
     assert [labels(broker, text) for text in ('" "', '""', "#2234567")] == [[], [], ["dead"]]
 
 
+@pytest.mark.medium
 def test_an_unfinished_flow_is_not_also_listed_as_consumed(broker: Broker) -> None:
     """A flow that sleeps is consumed before it continues under the same id."""
     dead, woken = event({}), event({})
@@ -200,6 +202,7 @@ def test_a_failed_duplicate_does_not_hide_that_the_event_has_run(broker: Broker)
     assert labels(broker, "requeued") == ["consumed"]
 
 
+@pytest.mark.medium
 def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path: Path, own_registry: None) -> None:
     project = Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
     broker = connect(project.broker)
@@ -222,6 +225,7 @@ def test_a_peek_that_finds_nothing_mentions_delayed_events(tmp_path: Path) -> No
     assert "--delayed" in project.ok("peek", project.invites)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("option", ["--outcome=failed", "--release=1.0"])
 def test_a_filter_for_finished_attempts_does_not_override_the_state(local: Project, option: str) -> None:
     local.ok("declare", local.invites)
@@ -242,6 +246,7 @@ async def work(event: dict) -> None:
 """
 
 
+@pytest.mark.medium
 def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(local: Project) -> None:
     (local.folder / "shop" / "workers.py").write_text(CROWDED)
     broker = connect(local.broker)

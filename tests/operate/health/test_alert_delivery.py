@@ -114,6 +114,7 @@ def test_a_sender_must_be_an_address(monkeypatch):
         settings()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("others", ["", ",ops@example.com"])
 def test_a_refused_recipient_is_named(others):
     with MailServer(lambda _, mail: "550 unknown" if "gone@example.com" in mail.rcpt_tos else "") as server:
@@ -122,6 +123,7 @@ def test_a_refused_recipient_is_named(others):
     assert receipt.answer == "the mail server refused gone@example.com (550 unknown)"
 
 
+@pytest.mark.medium
 def test_the_doctor_sends_a_test_alert(local):
     assert "the setting alerts is missing" in local.command("doctor", "--test-alert").out
     for status, body, exit_status in ((200, "ok", 0), (404, "no_service", 1)):

@@ -116,6 +116,7 @@ def consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environment: s
     return stage.fork(*words, POSTROOM_ALERTS=webhook.address, PYTHONPATH=path, **environment)
 
 
+@pytest.mark.medium
 def test_one_consumer_tells_it_once_and_then_its_end(
     stage: Stage, webhook: Webhook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,7 @@ def test_one_consumer_tells_it_once_and_then_its_end(
     assert "secret" not in stage.log()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
@@ -163,6 +165,7 @@ def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
     assert webhook.told.count(("broker", "no-writes")) == 1, "the consumers share a host"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: Webhook) -> None:
     (stage.folder / "shop.py").write_text(f"import sys\nassert 'alert_checker' not in sys.argv[0], 'broken'\n{SHOP}")
@@ -172,6 +175,7 @@ def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: 
     assert "shop cannot be imported: AssertionError: broken" in webhook.bodies[0]["text"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) -> None:
     with socket.socket() as refusing:
@@ -182,6 +186,7 @@ def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) ->
     assert "cannot connect" in webhook.bodies[0]["text"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_what_a_consumer_was_telling_when_it_was_killed(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
@@ -217,6 +222,7 @@ def watching(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], alerts.W
                 each.result(PATIENCE)
 
 
+@pytest.mark.medium
 def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A few of them tell it, and then its end."""
     broker, down = connect(f"sqlite:///{tmp_path}/postroom.db"), threading.Event()
@@ -253,6 +259,7 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
     assert len(webhook.resolved()) <= len(webhook.told) <= 15, "the lot chooses three on average"
 
 
+@pytest.mark.medium
 def test_a_leader_that_is_replaced_during_its_check_sends_nothing(
     webhook: Webhook, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -293,6 +300,7 @@ def hurry(number: int) -> None:
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_the_bounds_of_each_queue_count(stage: Stage, webhook: Webhook) -> None:
     (stage.folder / "backlog.py").write_text(BACKLOG)
@@ -380,6 +388,7 @@ def test_the_text_of_users_stays_text() -> None:
     assert mail["Subject"].isprintable()
 
 
+@pytest.mark.medium
 def test_it_can_be_a_mail() -> None:
     with MailServer() as server:
         send(f"smtp://127.0.0.1:{server.port}/ops@example.com", MESSAGE)
@@ -391,6 +400,7 @@ def test_it_can_be_a_mail() -> None:
     assert "postroom help stuck says what to do" in text
 
 
+@pytest.mark.medium
 def test_only_a_mail_server_with_a_valid_certificate_gets_the_password(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -24,6 +24,7 @@ def _about(findings: list[dict[str, Any]], text: str) -> dict[str, Any]:
     return next(finding for finding in findings if text in f"{finding['about']}: {finding['what']}")
 
 
+@pytest.mark.medium
 def test_a_healthy_set_up(project: Project) -> None:
     project.ok("declare", project.idle)
     process = project.start("process_queue", "--all")
@@ -50,6 +51,7 @@ def test_a_healthy_set_up(project: Project) -> None:
         assert "password" in _about(findings, "stands in its URL")["what"]
 
 
+@pytest.mark.medium
 def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
     project.ok("declare", project.idle)
     project.bury(13)
@@ -64,6 +66,7 @@ def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
     assert _about(findings, "is paused")["mend"] == f"postroom resume {project.invites}"
 
 
+@pytest.mark.medium
 def test_a_new_queue_whose_worker_cannot_start(local: Project) -> None:
     (local.folder / "broken.py").write_text("""
 from postroom import Worker, assign_queue
@@ -85,6 +88,7 @@ class Loads(Worker):
         process.communicate()
 
 
+@pytest.mark.medium
 def test_a_consumer_that_does_not_answer(local: Project) -> None:
     process = local.start("process_queue", "--queue", local.invites)
     try:
@@ -109,6 +113,7 @@ def test_an_application_that_cannot_be_imported(local: Project) -> None:
     assert "ZeroDivisionError" in findings[-1]["what"]
 
 
+@pytest.mark.medium
 def test_a_payload_type_that_no_json_becomes(local: Project) -> None:
     local.ok("publish", local.idle, "1")
     declaration = "from pathlib import Path\nfrom postroom import Queue\nQueue('scans', list[Path])\n"
@@ -130,6 +135,7 @@ def test_a_broker_that_depends_on_the_current_folder(local: Project) -> None:
     assert "another folder uses another file" in _about(findings, "no setting names the broker")["what"]
 
 
+@pytest.mark.medium
 def test_a_damaged_file(local: Project) -> None:
     for _ in range(3):
         local.ok("publish", local.invites, json.dumps({"email": "x" * 20000, "team": 1}))
@@ -163,6 +169,7 @@ def test_a_person_reads_it_in_lines(local: Project) -> None:
     assert "live_url" not in result.out, "there are no live events"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("greeting", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x01\x00\x00"])
 def test_a_port_where_something_else_answers(greeting: bytes, tmp_path: Path) -> None:
     import socket

@@ -47,6 +47,7 @@ def reading(stage: Stage) -> Iterator[Callable[[], MetricsReader]]:
         each.close()
 
 
+@pytest.mark.medium
 def test_every_attempt_counts_once_over_two_consumers(stage: Stage, reading: Callable[[], MetricsReader]) -> None:
     """A reader that was there from the beginning has the same numbers as one that comes later."""
     early = reading()
@@ -139,6 +140,7 @@ def test_a_consumer_that_ends_no_event_records_its_backlog(
     assert set(history.backlog("plain")) == set(history.backlog("plain", day=True)) == {None, 9}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_the_events_of_a_running_batch_are_not_prefetched(stage: Stage) -> None:
     stage.publish("batch", *[{"do": "swallow"}] * 3)

@@ -59,6 +59,7 @@ def publish(project: Project, *teams: int) -> None:
     project.ok("publish", project.invites, stdin=lines)
 
 
+@pytest.mark.medium
 def test_from_start_to_end(project: Project) -> None:
     invites = project.invites
     result = check(project, "consumers")
@@ -101,6 +102,7 @@ def test_from_start_to_end(project: Project) -> None:
         assert result.status in (2, 3), result
 
 
+@pytest.mark.medium
 def test_a_consumer_with_a_tmp_of_its_own(local: Project) -> None:
     """As under systemd's PrivateTmp, or in another container."""
     usual = local.environment
@@ -113,6 +115,7 @@ def test_a_consumer_with_a_tmp_of_its_own(local: Project) -> None:
             eventually(lambda: check(local, "worker", local.invites).status == 0, consumer)
 
 
+@pytest.mark.medium
 def test_a_worker_that_hangs_and_a_consumer_that_stops(project: Project) -> None:
     workers = project.folder / "shop" / "workers.py"
     hangs = """import time
@@ -155,6 +158,7 @@ def hang():
         consumer.communicate()
 
 
+@pytest.mark.medium
 def test_a_worker_that_always_fails(local: Project) -> None:
     local.retry_after_an_hour()
     invites = local.invites
@@ -178,6 +182,7 @@ def test_a_worker_that_always_fails(local: Project) -> None:
         eventually(lambda: check(local, "queues").status == 0, consumer)
 
 
+@pytest.mark.medium
 def test_events_that_need_newer_code(local: Project) -> None:
     invites = local.invites
     with consuming(local) as consumer:
@@ -192,10 +197,12 @@ def test_events_that_need_newer_code(local: Project) -> None:
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 
 
+@pytest.mark.medium
 def test_a_backlog_and_a_stuck_worker(local: Project) -> None:
     see_a_stuck_worker(local)
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_a_backlog_and_a_stuck_worker_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     see_a_stuck_worker(Project(tmp_path, rabbit_node.url))
@@ -231,6 +238,7 @@ def see_a_stuck_worker(project: Project) -> None:
         consumer.kill()
 
 
+@pytest.mark.medium
 def test_no_broker(local: Project) -> None:
     local.environment["POSTROOM_BROKER"] = "amqp://guest:hushhush@127.0.0.1:1/%2F"
     for what in ("consumers", "queues", "worker"):
@@ -254,6 +262,7 @@ def test_what_is_not_known(local: Project) -> None:
     assert "[cannot-check]; next: postroom doctor" in result.out
 
 
+@pytest.mark.medium
 def test_the_state_file(local: Project, tmp_path: Path) -> None:
     file = tmp_path / "state"
     result = check(local, "consumers", "--cron", str(file))
@@ -276,6 +285,7 @@ def test_the_state_file(local: Project, tmp_path: Path) -> None:
     assert local.command("check", "consumers", "--cron", str(tmp_path / "none" / "x")).status == 3
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can become another user")
 def test_another_user_is_told_what_to_do(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory() as name:  # pytest's own folders are closed to others

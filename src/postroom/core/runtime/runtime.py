@@ -12,7 +12,6 @@ from typing import Final
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
 from postroom.base.system.threads import apart
 from postroom.base.url import PydanticURL, SQLAlchemyURL
-from postroom.base.version import VERSION
 from postroom.base.wire.message import Message
 from postroom.brokers import connect as brokers
 from postroom.brokers.base import Broker
@@ -41,9 +40,6 @@ class Runtime:
     ``clock`` tells workers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no relay
     runs, and a commit in Django publishes on its own thread.
     """
-
-    version = VERSION
-    """The version of Postroom that this process runs, even if another one has been installed since."""
 
     def __init__(
         self,

@@ -14,9 +14,10 @@ from django.views.decorators.http import require_http_methods
 
 from postroom.base.formatting import first_line
 from postroom.base.text.printable import safe
+from postroom.base.version import VERSION
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
-from postroom.extend import broker, current
+from postroom.extend import broker
 from postroom.operate.events import Actor, record_change
 
 from .without_project import Visitor, render
@@ -80,7 +81,7 @@ def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any
 
 def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
     template, user = f"postroom/dashboard/{name}.html", request.user
-    context = {**context, "postroom_version": current().version}
+    context = {**context, "postroom_version": VERSION}
     return (
         render(template, context, user) if isinstance(user, Visitor) else render_to_string(template, context, request)
     )

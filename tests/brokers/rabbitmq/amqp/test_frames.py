@@ -164,6 +164,7 @@ def streams(draw: st.DrawFn) -> bytes:
 cuts = st.lists(st.integers(1, 9000), max_size=30)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("examples", [10, pytest.param(1000, marks=pytest.mark.slow)])
 def test_any_stream_cut_anywhere_arrives_as_pika_reads_it(examples: int) -> None:
     @settings(max_examples=examples, deadline=None)
@@ -187,6 +188,7 @@ def test_two_messages_between_each_other(channels: tuple[int, ...]) -> None:
     assert wire.arrived == read_by_pika(stream)
 
 
+@pytest.mark.medium
 @settings(max_examples=100, deadline=None)
 @given(properties=foreign | plain)
 def test_properties_are_read_as_pika_reads_them(properties: bytes) -> None:
@@ -207,6 +209,7 @@ foreign_tables = st.dictionaries(
 )
 
 
+@pytest.mark.medium
 @settings(max_examples=100, deadline=None)
 @given(identity=short, reply_to=short, correlation=short, table=foreign_tables)
 def test_whatever_arrives_can_be_buried(
@@ -328,6 +331,7 @@ def few_channels(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
         rabbit_node.evaluate("application:set_env(rabbit, channel_max, 2047)")
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_more_queues_than_a_connection_has_channels(few_channels: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     """All are consumed, retried and buried, also after the connections were lost."""
@@ -353,6 +357,7 @@ def test_more_queues_than_a_connection_has_channels(few_channels: RabbitMQBroker
     assert [few_channels.figures(queue).dead for queue in queues] == [2] * 10
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_bodies_of_any_size_in_frames_of_8_kib(small_frames: RabbitMQBroker) -> None:
     queue = f"frames-{os.getpid()}-{next(numbers)}"

@@ -22,7 +22,6 @@ around = contextmanager(with_fresh_connections)
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    runtime.current().registry.import_workers()  # a module declares only once, and the copy is discarded
     before = runtime.swap(runtime.current().copy())
     yield
     runtime.swap(before)

@@ -100,6 +100,7 @@ def test_a_connection_passes_between_threads_and_tasks() -> None:
     assert seen[1:] == [pid, pid]  # the first one creates the thread
 
 
+@pytest.mark.medium
 def test_concurrent_events_never_share_a_session() -> None:
     def work(number: int) -> int:
         with event():
@@ -234,6 +235,7 @@ def test_each_of_these_is_undone_without_a_new_connection() -> None:
             assert (state(), ask("SELECT pg_backend_pid()")) == (new, pid), action
 
 
+@pytest.mark.medium
 @settings(max_examples=30, deadline=None, database=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.tuples(st.lists(st.sampled_from(RESET + CLOSED), max_size=4), st.booleans()), max_size=3))
 def test_nothing_of_an_event_reaches_the_next(events: list[tuple[list[Any], bool]]) -> None:
@@ -262,6 +264,7 @@ def test_what_no_reset_undoes_does_not_reach_the_next_event(action: Any) -> None
         assert state() == new
 
 
+@pytest.mark.medium
 def test_wherever_a_time_limit_strikes() -> None:
     """At each line that takes or resets a connection, in turn."""
     files = ("/django/idle_connections.py", "/reusable_psycopg.py", "/reusable_psycopg2.py")
@@ -341,6 +344,7 @@ def test_a_connection_that_the_server_has_ended_is_not_used(
     assert backend() != pid
 
 
+@pytest.mark.medium
 def test_a_connection_that_broke_without_a_sign_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(Proxy(int(connection.settings_dict["PORT"]))) as proxy:
         monkeypatch.setitem(connection.settings_dict, "PORT", proxy.port)

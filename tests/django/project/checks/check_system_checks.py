@@ -204,6 +204,7 @@ def empty(tmp_path: Path, django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
 LATER = "postroom_relay, postroom_results"
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("empty")
 def test_a_database_without_the_tables() -> None:
     told = check("--database", "other")

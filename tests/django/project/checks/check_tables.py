@@ -31,6 +31,7 @@ def described(table: str) -> Any:
     return columns, keys, indexes
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("table", TABLES)
 def test_a_table_is_the_same_as_that_of_the_migrations(table: str) -> None:
     copy = table.replace("postroom_", "copy_")

@@ -77,6 +77,7 @@ def test_a_request_that_is_a_transaction(postroom: Room) -> None:
     assert Guest.objects.count() == 0
 
 
+@pytest.mark.medium
 @committing
 def test_threads_that_commit_side_by_side(postroom: Room) -> None:
     def commit() -> None:

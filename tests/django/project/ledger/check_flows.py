@@ -61,6 +61,7 @@ def left_over() -> int:
         return int(cursor.fetchone()[0])
 
 
+@pytest.mark.medium
 def test_each_effect_comes_to_be_once(postroom: Room) -> None:
     order = [Deposit(1, "fail"), Deposit(2), Deposit(3, "fail"), Deposit(4, "retry")]
     for seed in range(3):
@@ -74,6 +75,7 @@ def test_each_effect_comes_to_be_once(postroom: Room) -> None:
         assert left_over() == 0
 
 
+@pytest.mark.medium
 def test_what_a_cancelled_flow_has_done_once_is_forgotten(
     postroom: Room, monkeypatch: pytest.MonkeyPatch, own_queues: None
 ) -> None:
@@ -112,6 +114,7 @@ def test_a_notification_is_part_of_the_transaction(postroom: Room) -> None:
     assert postroom.published("orders.steps") == []
 
 
+@pytest.mark.medium
 def test_flows_are_listed_from_this_database() -> None:
     its = results("orders")
     its.set_own("order-1", FlowState.SLEEPING, "", b"5e9")
@@ -127,6 +130,7 @@ def test_flows_are_listed_from_this_database() -> None:
     assert told == [("pay", "done", '"paid"', None, None), ("pack", "begun", "", 1, 3)]
 
 
+@pytest.mark.medium
 def test_a_step_inside_a_transaction_is_refused(postroom: Room) -> None:
     queue = f"careless-{new_id()}"
 
@@ -185,6 +189,7 @@ def test_what_the_first_release_has_committed_does_not_run_again(postroom: Room)
     assert left_over() == 0
 
 
+@pytest.mark.medium
 def test_a_key_stays_reserved_although_the_transaction_of_its_step_is_rolled_back(
     postroom: Room, own_queues: None
 ) -> None:

@@ -132,6 +132,7 @@ def test_an_error_that_a_savepoint_bears_harms_nobody() -> None:
     assert (entries(), recorded()) == ([1], [("q", "A")])
 
 
+@pytest.mark.medium
 def test_wherever_a_time_limit_strikes(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     """At each call around consume in turn. What that leaves to the garbage collector may not touch another event."""
 
@@ -248,6 +249,7 @@ def renamed(table: str) -> Any:
         cursor.execute(f"ALTER TABLE gone RENAME TO {table}")
 
 
+@pytest.mark.medium
 def test_a_missing_table(postroom: Room) -> None:
     publish("deposits", 1, "A")
     with (
@@ -259,6 +261,7 @@ def test_a_missing_table(postroom: Room) -> None:
         postroom.drain()
 
 
+@pytest.mark.medium
 def test_a_missing_table_of_a_flow(postroom: Room) -> None:
     queue_json_publish("orders", [{"number": 1}])
     with renamed("postroom_inbox"), pytest.raises(PostroomError, match="migrate --database default"):
@@ -273,6 +276,7 @@ def record_long_ago(count: int, days: float) -> None:
         )
 
 
+@pytest.mark.medium
 def test_it_forgets_in_small_steps(postroom: Room) -> None:
     record_long_ago(2500, 7.1)
     record_long_ago(10, 6.9)
@@ -386,6 +390,7 @@ def test_it_waits_for_no_consume_that_goes_on(postroom: Room) -> None:
         assert recorded() == [("deposits", "A")]
 
 
+@pytest.mark.medium
 def test_it_waits_for_no_row(postroom: Room) -> None:
     if connection.vendor != "postgresql":
         pytest.skip("only PostgreSQL can pass by what is locked")

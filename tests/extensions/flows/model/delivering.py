@@ -22,7 +22,7 @@ from postroom.core.executor.protocol import Failed
 from postroom.core.queues import registry
 from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.errors import BrokerError
-from testbed.simulation.kernel import Process, current
+from soaks.simulator.kernel import Process, current
 
 
 @dataclass(eq=False)

@@ -20,9 +20,9 @@ from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import TOMBSTONE
 from postroom.extensions.results import results as results_module
-from testbed.simulation import system
-from testbed.simulation.kernel import Process, Waiters, current, exit_process
-from testbed.simulation.machine import simulate
+from soaks.simulator import system
+from soaks.simulator.kernel import Process, Waiters, current, exit_process
+from soaks.simulator.machine import simulate
 
 from .application import FLOWS, JOBS, declare
 from .delivering import Network, Offer, WatchedConsumer, WatchedSession

@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from postroom.base.policy.checks import Bounds, CheckState
 from postroom.base.problem import Problem
 from postroom.base.wire import headers as h
@@ -76,6 +78,7 @@ def test_a_step_that_every_flow_catches_is_a_problem_among_many_successes(simula
     assert not problems(simulated, "orders")
 
 
+@pytest.mark.medium
 def test_a_steady_backlog_does_not_become_a_burst_by_a_restart(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--queue", "plain")
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 250)

@@ -62,6 +62,7 @@ def test_without_an_application_it_says_what_was_not_checked(local: Project) -> 
         assert "no problems in 1 queue; schedules and the application's database were not checked" in said
 
 
+@pytest.mark.medium
 def test_dead_letters_name_their_error_and_end_when_they_are_dropped(project: Project) -> None:
     project.ok("declare", project.invites)
     with consuming(project) as consumer:
@@ -76,6 +77,7 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(project: Pr
         assert "fails" not in project.command("doctor").out
 
 
+@pytest.mark.medium
 def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) -> None:
     edit(local, "queues", "max_attempts=1", 'search_by=["email"]')
     edit(local, "workers", "    if event.team == 13:", "    import time; time.sleep(0.3)\n    if event.team == 13:")
@@ -86,6 +88,7 @@ def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) 
         assert "that key is email=a@example.com" in local.command("doctor").out
 
 
+@pytest.mark.medium
 def test_a_flood_that_a_limit_postpones_is_shown_until_it_is_purged(local: Project) -> None:
     edit(local, "queues", "max_attempts=1", 'rate="1/m", limit_by=lambda event: event.email')
     with consuming(local) as consumer:
@@ -100,6 +103,7 @@ def test_a_flood_that_a_limit_postpones_is_shown_until_it_is_purged(local: Proje
         assert check(local, "queues").status == 0
 
 
+@pytest.mark.medium
 def test_a_job_that_deploys_cut_off(project: Project) -> None:
     edit(project, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
     publish(project, 1)
@@ -118,6 +122,7 @@ def test_a_job_that_deploys_cut_off(project: Project) -> None:
     assert re.search(r"cut off the event \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
 
 
+@pytest.mark.medium
 def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # noqa: F811
     local.retry_after_an_hour()
     edit(
@@ -154,6 +159,7 @@ def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # no
         assert webhook.told == [(local.invites, "often-failing")]  # a short pause sends no alert
 
 
+@pytest.mark.medium
 def test_all_report_a_queue_that_the_application_does_not_know(
     project: Project,
     webhook: Webhook,  # noqa: F811
@@ -183,6 +189,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
         eventually(lambda: ("refund", "no-consumers") in webhook.told, consumer)
 
 
+@pytest.mark.medium
 @pytest.mark.rabbitmq
 def test_it_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, tmp_path: Path) -> None:
     project = Project(tmp_path, rabbit_node.add_vhost(tmp_path.name))

@@ -156,6 +156,7 @@ def test_dead_letters_are_requeued_and_dropped(root: Client, postroom: Any, capl
     assert len(broker().peek("orders", 9)) == 3
 
 
+@pytest.mark.medium
 def test_many_letters_are_moved_after_the_answer(
     root: Client, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +198,7 @@ def test_editing_needs_both_permissions(staff: Client, root: Client, postroom: A
     assert broker().figures("orders").dead == 1
 
 
+@pytest.mark.medium
 def test_dead_letters_and_waiting_events_are_found(root: Client, staff: Client, postroom: Any) -> None:
     bury(postroom, "unknown ada", "unknown bob")
 
@@ -217,6 +219,7 @@ def test_dead_letters_and_waiting_events_are_found(root: Client, staff: Client, 
     assert "for bob" in text(root, "/queues/queue/orders/waiting/?find=bob")
 
 
+@pytest.mark.medium
 def test_a_queue_is_paused_resumed_and_purged(root: Client, postroom: Any, caplog: Any) -> None:
     queue_json_publish("orders", "a")
     assert postroom.published("orders")
@@ -313,6 +316,7 @@ def test_payloads_are_hidden_without_the_permission(staff: Client, root: Client,
     assert "LookupError" in text(staff, error)
 
 
+@pytest.mark.medium
 def test_the_payloads_of_mails_are_hidden_from_all(root: Client, postroom: Any, settings: Any) -> None:
     settings.EMAIL_PORT = 1  # nobody listens
     send_mail("Reset", "https://example.com/reset/secret", None, ["ada@example.com"])

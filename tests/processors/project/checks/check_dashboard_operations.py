@@ -39,7 +39,6 @@ __all__ = ["_site", "parcel", "root", "staff"]
 @pytest.fixture(autouse=True)
 def _stocktaking(postroom: Any) -> Iterator[None]:
     """Declares a schedule that the project's other tests do not see."""
-    current().registry.import_workers()  # only the first import assigns them, so it must not happen in the copy
     previous = swap(current().copy())
 
     @assign_queue("stocktaking", every="1h")
@@ -73,6 +72,7 @@ def found(monkeypatch: pytest.MonkeyPatch, *problems: Problem) -> None:
     monkeypatch.setattr("postroom.operate.health.problems.ProblemFinder.find", lambda *_: list(problems))
 
 
+@pytest.mark.medium
 def test_values_from_payloads_in_a_problem_need_the_permission(
     root: Client, staff: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +95,7 @@ def test_values_from_payloads_in_a_problem_need_the_permission(
     assert "most are" not in page
 
 
+@pytest.mark.medium
 def test_what_cannot_be_checked_is_not_called_fine(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     found(monkeypatch, Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "outbox", "this cannot be checked"))
     for path in ("/queues/", "/queues/queue/orders/"):
@@ -102,6 +103,7 @@ def test_what_cannot_be_checked_is_not_called_fine(staff: Client, monkeypatch: p
         assert "No problems" not in text(staff, path)
 
 
+@pytest.mark.medium
 def test_problems_and_busy_queues_come_first(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     found(monkeypatch, Problem(Level.WARNING, CheckState.PAUSED, "zone3", "it is paused", queue="zone3"))
     measured(90, zone1=Counts(5), zone2=Counts(500), zone3=Counts())
@@ -109,6 +111,7 @@ def test_problems_and_busy_queues_come_first(staff: Client, monkeypatch: pytest.
     assert "505 succeeded" in text(staff, "/queues/")
 
 
+@pytest.mark.medium
 def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) -> None:
     measured(90, "v1", orders=Counts(5, 1))
     eventually(lambda: "By release" in text(root, "/queues/queue/orders/"))
@@ -119,6 +122,7 @@ def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) 
         assert root.get(unescape(link), follow=True).status_code == 200, link
 
 
+@pytest.mark.medium
 def test_charts_have_values_and_name_the_release_that_is_slower(staff: Client) -> None:
     measured(1800, "v1", orders=Counts(100, seconds=10.0))
     measured(1200, "v2 <b>", orders=Counts(100, 3, buried=1, seconds=250.0, durations=[0] * 7 + [100] + [0] * 7))
@@ -170,6 +174,7 @@ def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, mon
     assert "No consumer answers" not in page
 
 
+@pytest.mark.medium
 def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     root: Client, staff: Client, postroom: Any, recorded: Any
 ) -> None:
@@ -253,6 +258,7 @@ def test_a_pause_is_recorded_with_its_reason(root: Client) -> None:
     assert (pause.who, pause.via, pause.reason) == ("grace", "dashboard", "the bank is down")
 
 
+@pytest.mark.medium
 def test_the_flows_of_all_queues_are_listed_with_their_payloads(
     root: Client, staff: Client, postroom: Any, parcel: str
 ) -> None:

@@ -42,6 +42,7 @@ def delay(queue: str, number: int, seconds: float, headers: Headers, body: bytes
     broker().publish(queue, [Message(new_id(), body, headers, time.time()) for _ in range(number)], seconds, PATIENCE)
 
 
+@pytest.mark.medium
 def test_retries_are_counted_apart_from_scheduled_events(staff: Client) -> None:
     delay("orders", 2, 600, {h.ATTEMPTS: 1})
     delay("orders", 1, 600, {h.NAME: "add"}, b'{"task": "add", "headers": {"retries": 1}}')
@@ -50,6 +51,7 @@ def test_retries_are_counted_apart_from_scheduled_events(staff: Client) -> None:
     assert "sample" not in text(staff, "/queues/")
 
 
+@pytest.mark.medium
 def test_a_count_from_a_sample_says_so(staff: Client) -> None:
     delay("orders", 2, 600, {h.ATTEMPTS: 1})
     delay("orders", 600, 900, {})
@@ -65,6 +67,7 @@ def test_what_the_broker_does_not_count_is_unknown(staff: Client, monkeypatch: p
     assert "All queues together have 2," in text(staff, "/queues/queue/orders/")
 
 
+@pytest.mark.medium
 def test_a_flow_is_one_row_that_counts_flows(staff: Client, offered: str) -> None:
     delay("offers.steps", 1, 600, {h.ATTEMPTS: 1})
     measured(90, "", **{"offers": Counts(9, flows_ended=3), "offers.steps": Counts(6, 2), "orders": Counts(1)})
@@ -83,6 +86,7 @@ def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
     assert row(staff, "naps").items() >= {"Sleeping": "1", "Scheduled": "0"}.items()
 
 
+@pytest.mark.medium
 def test_a_queue_without_consumers_says_so(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     found(monkeypatch)
     delay("unserved", 1, 0, {})

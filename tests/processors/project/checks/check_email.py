@@ -133,6 +133,7 @@ def test_mails_that_are_sent_together_delay_no_single_mail(postroom: Any) -> Non
     assert (len(postroom.published(bulk_emails)), len(postroom.published(emails))) == (11, 10)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("number", [20, pytest.param(1000, marks=pytest.mark.slow)])
 def test_postfix_delivers_invitations(number: int, server: MailServer, postroom: Any, settings: Any) -> None:
     (port,) = free_ports(1)
@@ -146,6 +147,7 @@ def test_postfix_delivers_invitations(number: int, server: MailServer, postroom:
     assert {each.header("Subject") for each in server.received} == {"Grüße"}
 
 
+@pytest.mark.medium
 def test_a_large_mail_is_stored_in_the_transaction(server: MailServer, postroom: Any, settings: Any) -> None:
     def send(to: str) -> None:
         message = EmailMessage("Invoice", "", None, [to])
@@ -210,6 +212,7 @@ def test_an_error_names_the_server_that_is_away(postroom: Any, settings: Any) ->
             postroom.drain()
 
 
+@pytest.mark.medium
 def test_several_recipients(server: MailServer, postroom: Any, told: list[tuple[str, str]]) -> None:
     """Who is refused does not keep the mail from the others, and nobody gets it twice."""
     busy = ["451 greylisted"]
@@ -240,6 +243,7 @@ def test_a_server_that_wants_a_login_refuses_no_mail(
     assert told == [("ada@example.com", "(530, '5.7.0 authentication required')")]
 
 
+@pytest.mark.medium
 def test_the_rate_has_a_limit(server: MailServer, postroom: Any, settings: Any) -> None:
     settings.EMAIL_QUEUE_RATE = 20
     mail.get_connection().send_messages([EmailMessage("Hi", to=[f"{n}@example.com"]) for n in range(11)])
@@ -506,6 +510,7 @@ def test_the_logs_mails_to_admins_do_not_depend_on_the_transaction(postroom: Any
     assert [event.subject for event in postroom.published(emails)] == ["[Django] ERROR: no money"]
 
 
+@pytest.mark.medium
 def test_a_mail_is_tried_for_five_days() -> None:
     """As RFC 5321 says: a mail server may be away over a long weekend."""
     for queue in (emails, bulk_emails):
@@ -513,6 +518,7 @@ def test_a_mail_is_tried_for_five_days() -> None:
         assert 5 <= sum(pauses) / 86400 < 6
 
 
+@pytest.mark.medium
 def test_one_click_ends_notifications(server: MailServer, postroom: Any, client: Client) -> None:
     def notify() -> int:
         messages = [EmailMessage("Hi", to=[to]) for to in ("Ada <Ada@Example.com>", "bob@example.com")]

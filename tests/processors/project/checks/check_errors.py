@@ -150,6 +150,7 @@ def test_the_library_reports_an_exception_without_its_secrets(
     assert "ada" in page
 
 
+@pytest.mark.medium
 def test_a_log_line_is_reported(sdk: Callable[..., None], keep: Keep) -> None:
     sdk(transport=QueueTransport())
     for number in range(2):
@@ -247,6 +248,7 @@ def test_damaged_envelopes_are_refused(client: Client, data: bytes) -> None:
     assert response["X-Sentry-Error"]
 
 
+@pytest.mark.medium
 def test_a_web_server_reads_envelopes_in_chunks() -> None:
     """As Node sends them."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -289,6 +291,7 @@ def test_an_event_arrives_with_its_screenshot(
     assert [error.count for error in keep()] == [2]
 
 
+@pytest.mark.medium
 def test_attachments_need_little_memory_and_have_a_limit(client: Client, keep: Keep) -> None:
     event_item = envelope(("event", event())).partition(b"\n")[2]
     about = b'{"type":"attachment","length":1000000000000}\n'
@@ -339,6 +342,7 @@ def test_events_without_envelopes_are_checked_too(client: Client) -> None:
     assert client.post("/errors/api/1/store/", b"{}", "application/json").status_code == 403
 
 
+@pytest.mark.medium
 def test_an_address_may_send_a_limited_number_of_errors(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -639,6 +643,7 @@ def test_source_code_has_a_limit(tmp_path: Path) -> None:
     assert exceptions[-1].frames[-1].source, "the function that failed matters most"
 
 
+@pytest.mark.medium
 def test_a_flood_makes_one_mail_and_its_count_is_exact(keep: Keep) -> None:
     for _ in range(20):
         for _ in range(50):
@@ -725,6 +730,7 @@ def test_events_that_are_delivered_twice_are_counted_once(postroom: Any) -> None
     assert ErrorKind.objects.get().count == 60
 
 
+@pytest.mark.medium
 def test_errors_wait_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch, keep: Keep, client: Client) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise NotPublished("the broker is away")
@@ -760,6 +766,7 @@ def test_what_a_library_has_not_sent_is_counted(client: Client, keep: Keep) -> N
     }
 
 
+@pytest.mark.medium
 def test_new_errors_take_the_place_of_those_that_occurred_once(keep: Keep, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postroom.processors.errors.workers.MAX_KINDS", 4)
     for number in (0, 0, 1, 2, 3, 4, 5):
@@ -768,6 +775,7 @@ def test_new_errors_take_the_place_of_those_that_occurred_once(keep: Keep, monke
     assert [error.title for error in keep()] == ["Error0", "Error3", "Error4", "Error5"]
 
 
+@pytest.mark.medium
 def test_a_stranger_can_invent_errors_but_not_hide_those_of_the_site(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -435,6 +435,7 @@ SIGNS = (
 anything = st.lists(st.sampled_from(SIGNS), min_size=1, max_size=6).map("".join)
 
 
+@pytest.mark.medium
 @settings(derandomize=True, deadline=None, max_examples=50)
 @given(st.lists(anything, max_size=5).map("\n".join), st.sampled_from(["Re: x", "Your order"]))
 def test_an_answer_stays_whatever_is_below_it(below: str, subject: str) -> None:
@@ -442,6 +443,7 @@ def test_an_answer_stays_whatever_is_below_it(below: str, subject: str) -> None:
     assert text(f"{answer}\n\n{below}", subject).startswith(answer)
 
 
+@pytest.mark.medium
 @settings(derandomize=True, deadline=None, max_examples=20)
 @given(anything)
 def test_no_text_takes_long(piece: str) -> None:
@@ -451,6 +453,7 @@ def test_no_text_takes_long(piece: str) -> None:
     assert time.process_time() - started < 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", ['<div class="gmail_signature">', "<style>", "<blockquote>"])
 def test_no_html_takes_long(first: str) -> None:
     """Looking at all open elements for each tag would take many seconds."""

@@ -123,6 +123,7 @@ def filled(program: str, typed: dict[int, str]) -> str:
     return first + "".join((form(typed[at]) if at in typed else "") + piece for at, piece in enumerate(pieces))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("program", TEMPLATES)
 @settings(derandomize=True, database=None, deadline=None, max_examples=60)
 @given(data=st.data())
@@ -155,6 +156,7 @@ LOOKALIKES = (
 )  # fmt: skip
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("program", TEMPLATES)
 def test_sentences_in_the_words_of_the_rules_stay_at_every_position(program: str) -> None:
     kind, template = TEMPLATES[program]
@@ -217,6 +219,7 @@ def test_a_mail_that_answers_nothing_keeps_what_it_quotes(program: str, prefix: 
     assert OLD in text(TEMPLATES[program][0], filled(program, {0: "Look at it."}), f"{prefix}Your order", headers)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("kind", "above"),
     [

@@ -81,6 +81,7 @@ def _below_a_path() -> Iterator[None]:
     clear_script_prefix()
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("_below_a_path")
 def test_all_links_lead_to_pages_of_the_site(site: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
@@ -91,6 +92,7 @@ def test_all_links_lead_to_pages_of_the_site(site: Client, settings: Any) -> Non
     assert 'const SITE = "/shop/"' in site.get("/push/worker.js").content.decode()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("address", ["/activity/", "/activity/people/a/b/", "/errors/k/", "/queues/"])
 def test_numbers_are_the_same_in_every_language(site: Client, settings: Any, address: str) -> None:
     def numbers() -> list[str]:
@@ -103,6 +105,7 @@ def test_numbers_are_the_same_in_every_language(site: Client, settings: Any, add
     assert numbers() == before
 
 
+@pytest.mark.medium
 def test_templates_of_the_project(site: Client, settings: Any, tmp_path: Path) -> None:
     """Those that replace ours do so by the first names too. Others may have the same names."""
     settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
@@ -147,6 +150,7 @@ own = [path("", lambda request: HttpResponse("own"), name="report")]
 urlpatterns = [path("own/", include((own, "activity"))), path("", include("site_.urls"))]
 
 
+@pytest.mark.medium
 def test_addresses_of_the_project(site: Client, settings: Any) -> None:
     settings.ROOT_URLCONF = __name__
     html = site.get("/activity/people/a/b/").content.decode()

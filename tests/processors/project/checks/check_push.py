@@ -79,6 +79,7 @@ def ada(services: PushServices) -> str:
     return "ada"
 
 
+@pytest.mark.medium
 def test_all_kinds_of_devices(ada: str, services: PushServices, postroom: Any) -> None:
     register_fcm("bob", "bobs-installation-id")
     push(ada, Notification("Grüße", "Lunch?", url="/lunch/", tag="channel:3"))
@@ -103,6 +104,7 @@ def test_the_user_of_a_request(db: None, postroom: Any) -> None:
     assert event.users == ["7"]
 
 
+@pytest.mark.medium
 def test_many_devices_take_few_connections(services: PushServices, postroom: Any) -> None:
     users = [User(pk=number) for number in range(120)]
     for user in users:
@@ -139,6 +141,7 @@ def test_a_failing_device_does_not_concern_the_others(ada: str, services: PushSe
     assert sorted(each.address for each in services.received) == sorted(asked)
 
 
+@pytest.mark.medium
 def test_a_service_that_wants_a_pause_gets_it(
     services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,6 +171,7 @@ def advance(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     return steps.append
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("reply", "evidence"),
     [
@@ -193,6 +197,7 @@ def test_all_workers_leave_a_busy_service_alone(reply, evidence, services, postr
     assert [each.title for each in services.received] == ["After it"]
 
 
+@pytest.mark.medium
 def test_a_paused_service_is_probed(services, monkeypatch, advance):
     monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
     for number in range(20):
@@ -220,6 +225,7 @@ def test_a_paused_service_is_probed(services, monkeypatch, advance):
         loop.run(sender.client.close())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(8))
 def test_each_device_ends_with_the_newest_whatever_another_answers(seed, services, postroom):
     """Ada's devices fail at random, and her retries wait while more is sent. Bob's must get everything at once."""
@@ -270,6 +276,7 @@ def test_a_newer_notification_waits_for_an_older_one_in_flight(db, advance):
             assert (list(ready), waiting) == (["7"], [])
 
 
+@pytest.mark.medium
 def test_events_of_earlier_releases_are_sent(ada, services, postroom):
     shown = {"title": "Hello", "body": "", "url": "", "tag": "a"}
     queue_json_publish("push", {"users": [ada], "id": "a", "notification": shown})
@@ -303,6 +310,7 @@ def test_a_short_pause_is_no_failed_attempt(services: PushServices, postroom: An
     assert len(services.received) == 2
 
 
+@pytest.mark.medium
 def test_one_error_among_many_successes_stops_nobody(services: PushServices, postroom: Any) -> None:
     wrong = [Reply(500, {"reason": "InternalServerError"})]
     services.fault = lambda request: wrong.pop() if wrong else None
@@ -349,6 +357,7 @@ def test_a_final_refusal_ends_at_once(
     assert Device.objects.count() == 5, "the settings may be wrong"
 
 
+@pytest.mark.medium
 def test_a_silent_service_does_not_stop_the_others(
     ada: str, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -363,6 +372,7 @@ def test_a_silent_service_does_not_stop_the_others(
     assert len({each.address for each in services.received}) == 5
 
 
+@pytest.mark.medium
 def test_a_lost_answer_is_repeated_with_the_same_id(ada: str, services: PushServices, postroom: Any) -> None:
     cut = [APNS, FCM, MOZILLA]
 
@@ -380,6 +390,7 @@ def test_a_lost_answer_is_repeated_with_the_same_id(ada: str, services: PushServ
     assert len({each.address for each in services.received}) == 5
 
 
+@pytest.mark.medium
 def test_lost_connections_do_not_add_up(services: PushServices, postroom: Any) -> None:
     """A worker may have 20 connections. The service closes 60, and then the notification arrives."""
     left = [Reply(cut=True)] * 60
@@ -390,6 +401,7 @@ def test_lost_connections_do_not_add_up(services: PushServices, postroom: Any) -
     assert len({each.id for each in services.received}) == 1
 
 
+@pytest.mark.medium
 def test_crashes_and_duplicates(ada: str, services: PushServices, postroom: Any) -> None:
     for number in range(5):
         push(ada, Notification(f"number {number}"))
@@ -436,6 +448,7 @@ def test_a_device_that_has_registered_again_stays(ada: str, services: PushServic
     assert Device.objects.count() == 5
 
 
+@pytest.mark.medium
 def test_tokens_are_renewed(ada: str, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """APNs says that it has expired, Firebase answers 401. Each is asked for a new one once, and nothing is lost."""
     users = [f"user {number}" for number in range(5)]
@@ -462,6 +475,7 @@ def test_tokens_are_renewed(ada: str, services: PushServices, postroom: Any, mon
     assert len(services.apple_tokens | expired) == 2
 
 
+@pytest.mark.medium
 def test_long_texts_are_cut(ada: str, services: PushServices, postroom: Any) -> None:
     url = "/" + "x" * 999
     push(ada, Notification("💌" * 1000, "\x01é\n" + "💌" * 5000, url=url, tag="💌" * 100))
@@ -497,6 +511,7 @@ def test_an_invalid_badge_or_data_is_refused(db, postroom):
     assert not postroom.published("push")
 
 
+@pytest.mark.medium
 def test_tags(ada: str, services: PushServices, postroom: Any) -> None:
     for tag in ("channel:3", "channel:3", "", ""):
         push(ada, Notification("Hello", tag=tag))
@@ -506,6 +521,7 @@ def test_tags(ada: str, services: PushServices, postroom: Any) -> None:
     assert len(set(ids)) == 3
 
 
+@pytest.mark.medium
 def test_withdraw(ada: str, services: PushServices, postroom: Any) -> None:
     push(ada, Notification("Hello", tag="channel:3"))
     assert postroom.drain().done == 6
@@ -519,6 +535,7 @@ def test_withdraw(ada: str, services: PushServices, postroom: Any) -> None:
     assert contents[ANDROID]["apns"]["headers"]["apns-expiration"] == "0"
 
 
+@pytest.mark.medium
 def test_what_was_read_is_not_sent_any_more(ada: str, services: PushServices, postroom: Any) -> None:
     """For example after a push service was away."""
     push([ada, "bob"], Notification("Old", tag="channel:3"))
@@ -546,6 +563,7 @@ def test_a_transaction_that_is_rolled_back_sends_nothing(ada: str, services: Pus
     assert postroom.drain().done == 0
 
 
+@pytest.mark.medium
 def test_switch_and_forget(ada: str, services: PushServices, postroom: Any) -> None:
     devices.switch_off(ada)
     assert not devices.is_on(ada)
@@ -668,6 +686,7 @@ def test_other_push_services(services: PushServices, postroom: Any, settings: An
     assert not Device.objects.exists(), "it was allowed when it registered"
 
 
+@pytest.mark.medium
 def test_another_key(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
     """Then a subscription is worth nothing. The browser subscribes again on its next visit."""
     settings.SECRET_KEY = "another"
@@ -682,6 +701,7 @@ def test_another_key(ada: str, services: PushServices, postroom: Any, settings: 
     assert len(services.received) == 9
 
 
+@pytest.mark.medium
 def test_wrong_settings_are_told(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
     """The notification waits for the settings, and becomes a dead letter after some hours."""
     settings.PUSH_APNS_KEY_ID = "other"
@@ -695,6 +715,7 @@ def test_wrong_settings_are_told(ada: str, services: PushServices, postroom: Any
         postroom.drain()
 
 
+@pytest.mark.medium
 def test_logs_hold_no_secrets(ada: str, services: PushServices, postroom: Any, caplog: Any) -> None:
     caplog.set_level(logging.DEBUG)
     services.fault = lambda request: Reply(400, {"reason": "PayloadEmpty"}) if request.host == APNS else None
@@ -827,6 +848,7 @@ def test_the_worker_needs_no_session_directory(subscribed, services, postroom, s
     assert _is_notified(subscribed[0], services, postroom)
 
 
+@pytest.mark.medium
 def test_a_subscription_survives_new_keys(subscribed, services, postroom, settings):
     user, browser = subscribed
     key = browser.get("/push/").json()["key"]
@@ -858,6 +880,7 @@ def test_the_scripts() -> None:
         assert again.status_code == 304
 
 
+@pytest.mark.medium
 def test_web_processes_stay_small() -> None:
     """They send no requests, so they need neither HTTP/2 nor cryptography."""
     program = """

@@ -108,7 +108,6 @@ def test_events_do_not_pile_up_in_a_paused_queue(postroom: Any, missed: str, wai
 
 
 def test_events_of_a_job_do_not_pile_up_in_a_paused_shared_queue(postroom: Any) -> None:
-    runtime.current().registry.import_workers()  # only the first import assigns them, so not in the copy
     previous = runtime.swap(runtime.current().copy())
     try:
         job("count", queue="scheduled-shared")(lambda: None)
@@ -148,6 +147,7 @@ def test_a_pause_in_which_no_worker_ran_makes_up_for_nothing(postroom: Any, clie
     assert Schedule.objects.get().enabled
 
 
+@pytest.mark.medium
 @pytest.mark.databases("sqlite", "postgres", "mariadb")
 def test_without_use_tz(postroom: Any, client: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
@@ -281,6 +281,7 @@ def test_the_command_lists_and_runs_them(postroom: Any, capsys: pytest.CaptureFi
     assert "no schedule 'Report for Eve'; did you mean 'Report for" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_the_admin_takes_pasted_expressions_and_warns_of_doubtful_ones(postroom: Any, client: Client) -> None:
     client.force_login(User.objects.create_superuser("ada"))
     fields = {
@@ -306,7 +307,6 @@ def test_the_admin_takes_pasted_expressions_and_warns_of_doubtful_ones(postroom:
 
 
 def test_a_doubtful_schedule_in_code_is_a_warning_of_the_checks() -> None:
-    runtime.current().registry.import_workers()  # only the first import assigns them, so it must not be in the copy
     previous = runtime.swap(runtime.current().copy())
     try:
         assign_queue("every_week", every="7d")(lambda tick: None)

@@ -56,6 +56,7 @@ def bury(postroom: Any, status: int, *orders: int) -> list[str]:
     return ids
 
 
+@pytest.mark.medium
 def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: Any) -> None:
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     bury(postroom, 503, 1, 2)
@@ -74,6 +75,7 @@ def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: 
     assert all(each in log for each in ("grace", "Dropped 2 events of payments", "&lt;b&gt;refunded"))
 
 
+@pytest.mark.medium
 def test_an_action_takes_only_the_selected_results(postroom: Any) -> None:
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     bury(postroom, 503, 1, 2, 3)
@@ -112,6 +114,7 @@ def test_rows_and_suggestions_name_the_job_and_their_arguments_need_the_permissi
     assert "voucher" not in page
 
 
+@pytest.mark.medium
 def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) -> None:
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     bury(postroom, 503, 1, 2)
@@ -135,6 +138,7 @@ def test_requeue_all_takes_the_letters_that_the_page_has_counted(postroom: Any) 
     assert [each.id for each in broker().peek("payments", 9)] == [event]
 
 
+@pytest.mark.medium
 def test_finished_events_are_found_and_their_details_need_the_permission(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Any
 ) -> None:

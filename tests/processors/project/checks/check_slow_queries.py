@@ -110,6 +110,13 @@ def test_a_slow_query_is_shown_without_its_values(staff: Client, keep: Keep) -> 
     assert "sleep" not in staff.get("/slow-queries/").content.decode()
 
 
+@pytest.fixture
+def nothing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine any query can be slow, and would then be counted together with its repeats."""
+    monkeypatch.setattr(measure, "SLOW_THRESHOLD", float("inf"))
+
+
+@pytest.mark.usefixtures("nothing_is_slow")
 def test_a_query_that_a_request_repeats(staff: Client, keep: Keep) -> None:
     staff.get("/repeating/")
     (query,) = (query for query in keep().values() if query.times > 1)
@@ -120,9 +127,10 @@ def test_a_query_that_a_request_repeats(staff: Client, keep: Keep) -> None:
     assert "for 12 queries" in staff.get(query.get_absolute_url()).content.decode()
 
 
+@pytest.mark.usefixtures("nothing_is_slow")
 def test_a_repeated_query_whose_values_stand_in_the_sql(staff: Client, keep: Keep) -> None:
     staff.get("/with-ids/")
-    (query,) = (query for query in keep().values() if query.times > 1)  # a busy machine makes others slow
+    (query,) = (query for query in keep().values() if query.times > 1)
     assert (query.sql.lower(), query.times) == ("select * from auth_user where id = ?", 12)
 
 
@@ -190,6 +198,7 @@ def test_a_connection_that_opens_inside_an_execute_wrapper() -> None:
     new.close()
 
 
+@pytest.mark.medium
 def test_a_fast_query_costs_little_besides_reading_the_clock() -> None:
     """Looking for the line of each query would take longer than this."""
     context = {"connection": connection}

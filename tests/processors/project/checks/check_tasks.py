@@ -70,6 +70,7 @@ def test_a_result_is_stored(postroom: Any, told: list[tuple[str, str]]) -> None:
     assert told == [("enqueued", "READY"), ("started", "RUNNING"), ("finished", "SUCCESSFUL")]
 
 
+@pytest.mark.medium
 @pytest.mark.databases("sqlite", "postgres", "mariadb")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -107,6 +108,7 @@ def test_a_task_costs_two_statements_and_succeeds_once(postroom: Any) -> None:
     assert (result.status, result.return_value, result.finished_at) == (SUCCESSFUL, 2, before)
 
 
+@pytest.mark.medium
 @pytest.mark.databases("postgres")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("around", [nullcontext, transaction.atomic])

@@ -1,6 +1,0 @@
-"""A Django project that only counts page views."""
-
-from benchmarks.apps.database_settings import DATABASES, SECRET_KEY, TIME_ZONE, USE_TZ
-
-__all__ = ["DATABASES", "INSTALLED_APPS", "SECRET_KEY", "TIME_ZONE", "USE_TZ"]
-INSTALLED_APPS = ["postroom.django", "postroom.processors.activity"]

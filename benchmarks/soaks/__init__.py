@@ -1,1 +1,0 @@
-"""Soaks: faults under load, for a long time."""

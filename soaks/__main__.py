@@ -1,0 +1,99 @@
+"""``python -m soaks [CASE]`` runs a soak, or lists the soaks."""
+
+import importlib
+import sys
+
+from testbed.cases import BROKERS, CaseParser
+
+SOAKS = {
+    "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
+    "simulation": "plays such rounds with the real consumer on a virtual clock, where each seed repeats exactly",
+    "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
+    "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
+    "alarm": "sets RabbitMQ's memory alarm under load",
+    "long-jobs": "runs jobs that hold the GIL for three heartbeats, and that exceed RabbitMQ's consumer_timeout",
+    "broker-restarts": "kills RabbitMQ while events are published and consumed, and while queues are declared",
+    "cluster-kill": "kills each of a cluster's three nodes in turn",
+    "poison-neighbours": "publishes events that kill or hang their executor among a thousand good ones",
+    "hostile-workers": "workers that fork, exit, hang, close or cancel what is not theirs, among 5,000 good events",
+    "rubbish-in": "sends random bytes and JSON of the wrong type to a typed queue",
+    "bad-network": "blocks, cuts, delays and splits connections to RabbitMQ, in each direction",
+    "order": "checks the order of 200 keys while 4 consumers are killed, and how much faster they are than one",
+    "supervised-kill": "kills a process of twelve queues under supervisord each second, and restarts the whole group",
+    "releases": "upgrades under a released consumer, and runs released programs (rows: upgrade, programs)",
+    "reload": "saves the code 50 times under steady load, in postroom run --reload",
+    "schedules": "publishes periodic events from three consumers that are killed at random",
+    "limits": "checks a rate and a limit for each customer while 4 consumers are killed",
+    "shared-rate": "checks that two jobs on one queue keep its rate together, with two consumers",
+    "activity": "counts 100,000 repeated and unordered events of page views while the workers are killed",
+    "many-dead": "lists, filters, requeues and drops 100,000 dead letters in bounded memory",
+    "live-resume": "kills live servers and the broker while clients come and go: each gets all its events, once",
+    "message-kill": "kills live servers and workers while people write in the chat: each is told the truth",
+    "live-hostile": "has 2,000 clients of a live server read nothing or flood it, and times the others",
+    "mail-in": "reads answers as many mail programs write them, and 20,000 damaged mails",
+    "markdown-hostile": "renders messages that try to run scripts or to take long, and CommonMark's examples",
+    "mail-out": "sends 1,000 mails through a mail server that fails one in ten at random stages",
+    "push": "sends notifications through push services that fail at random, while the workers are killed",
+    "error-flood": "reports thousands of errors a second from four processes, which make one mail",
+    "wagtail": "installs Wagtail from PyPI: its tasks keep its indexes right, also if pages are deleted at once",
+    "celery": "downloads Celery's integration tests, and runs them with PostgreSQL as broker and result backend",
+    "celery-differential": "runs generated programs on Celery's worker and on Postroom, and compares their outcomes",
+    "celery-kills": "kills processes 30 times during 10,000 of Celery's tasks, on Postroom and on Celery's worker",
+    "broker-away": "stops the broker for a minute while a web server publishes in transactions and two relays run",
+}
+ON_EACH_BROKER = (
+    "chaos",
+    "celery-differential",
+    "poison-neighbours",
+    "hostile-workers",
+    "rubbish-in",
+    "order",
+    "limits",
+    "shared-rate",
+    "schedules",
+    "many-dead",
+    "reload",
+    "live-resume",
+    "message-kill",
+    "mail-out",
+    "push",
+    "activity",
+    "error-flood",
+    "wagtail",
+)
+ON_SERVERS = ("deploy", "night")  # these run on each broker that has a server
+DATABASES = ("activity",)  # these run on several databases
+SEEDED = ("chaos", "simulation", "celery-differential")
+OPTIONS = {"seed": SEEDED, "seconds": (*SEEDED, "night"), "framework": ("chaos",), "database": DATABASES}
+"""The options that only some cases take, with these cases."""
+
+
+def main() -> int:
+    parser = CaseParser("soaks", SOAKS)
+    parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
+    parser.add_argument("--seed", type=int, help="the seed of the first round")
+    parser.add_argument("--seconds", type=float, help="for how long rounds begin; night: the healthy load")
+    parser.add_argument("--framework", choices=("django", "sqlalchemy", "async-sqlalchemy"), help="of all rounds")
+    args = parser.parse_case()
+    given = {option: getattr(args, option) for option in OPTIONS if getattr(args, option) is not None}
+    for option in given:
+        if args.case not in OPTIONS[option]:
+            parser.error(f"the case {args.case} has no --{option}")
+    name = args.case.replace("-", "_")
+    module = importlib.import_module(f"soaks.{name}.soak" if args.case in SEEDED else f"soaks.{name}")
+    brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
+    if args.case == "night" and args.broker is None:
+        brokers = ()  # one run uses both brokers at once
+    runs = parser.runs(args, module, brokers)
+    if args.case in DATABASES and args.database is None:
+        runs = [{**options, "database": database} for options in runs for database in ("sqlite", "postgres")]
+    held = True
+    for options in runs:
+        result = module.run(**options, **given)
+        print(result.line(), flush=True)
+        held = held and result.held
+    return 0 if held else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

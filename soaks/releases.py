@@ -1,0 +1,138 @@
+"""Holds this source against the released commits, which it reads from the repository's history.
+
+- ``upgrade``: Postroom's files are replaced under a running consumer of the latest release. It must go on consuming
+  and alerting, exit cleanly when it needs a new executor, and lose nothing.
+- ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
+  except for the expected log lines in ``REWORDED``. Test files that cannot be imported because they use private names
+  are counted apart.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from xml.etree import ElementTree
+
+import postroom
+from testbed.result import Result, progress
+from testbed.scene import ROOT, Scene, kill, scene, serving_executors_of, until
+from testbed.waiting import PATIENCE
+
+RELEASES = ("9828227", "ad953c2", "92c4fb24")
+ROWS = ("upgrade", "programs")
+EVENTS = 100
+"""How many events are published in each of the three phases of an upgrade."""
+FIRST_ALERT = 240.0
+"""Seconds within which a consumer reports a dead letter."""
+MANUAL = ("--noconftest", "tests/docs/test_pages.py::test_what_the_page_shows_works")
+REWORDED = {
+    "9828227": [
+        ("docs/tutorial.md", "01… buried:", "01… is a dead letter:"),
+        ("docs/tutorial.md", "… warning receipts 01… attempt 2", "…\n… warning receipts 01… attempt 2"),
+    ],
+    "ad953c2": [
+        ("docs/how-to/flows.md", "consuming orders,", "consuming orders, orders.signals,"),
+        ("docs/how-to/flows.md", "runs again in 604800 s:", "is suspended:"),
+    ],
+}
+"""The page, the released text and today's text of log lines. Their wording is not part of the public interface."""
+
+
+def run(short: bool = False, row: str | None = None) -> Result:
+    """The short form is the upgrade, without the wait for an alert."""
+    result = Result("releases")
+    if row != "programs":
+        with scene("sqlite") as here, _webhook() as (url, alerts):
+            _upgrade(here, url, None if short else alerts, result)
+    for release in RELEASES if row != "upgrade" and not short else ():
+        with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
+            _programs(release, _export(release, Path(folder)), result)
+    return result
+
+
+def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Result) -> None:
+    installed = _export(RELEASES[-1], here.folder / "release") / "src"
+    environment = {"PYTHONPATH": f"{installed}{os.pathsep}{ROOT}", "POSTROOM_ALERTS": webhook}
+
+    def publish(first: int, last: int) -> None:
+        here.start("-m", "soaks.apps.upgraded", str(first), str(last + 1), **environment).wait(PATIENCE)
+
+    def consumed(number: int) -> bool:
+        return until(lambda: len(set(here.effects())) >= number, PATIENCE)
+
+    old = here.consumer("soaks.apps.upgraded", "--no-fork", **environment)
+    publish(1, EVENTS)
+    consumed(EVENTS)
+    shutil.rmtree(installed / "postroom")
+    shutil.copytree(Path(postroom.__file__).parent, installed / "postroom")
+    publish(EVENTS + 1, 2 * EVENTS)
+    result.at_least("old_consumer_goes_on", consumed(2 * EVENTS) and old.poll() is None, 1)
+    if alerts is not None:
+        publish(0, 0)
+        result.at_least("old_consumer_alerts", until(lambda: b"dead letter" in b"".join(alerts), FIRST_ALERT), 1)
+    for executor in serving_executors_of(old.pid):
+        kill(executor)
+    publish(2 * EVENTS + 1, 3 * EVENTS)
+    has_exited = until(lambda: old.poll() is not None, PATIENCE)
+    result.at_least("old_consumer_says_why_it_exits", has_exited and "has been updated" in here.log(), 1)
+    new = here.consumer("soaks.apps.upgraded", **environment)
+    consumed(3 * EVENTS)
+    here.stop([new])
+    result.at_most("lost", 3 * EVENTS - len(set(here.effects())), 0)
+    result.at_most("import_errors", len(re.findall("ImportError|No module named", here.log())), 0)
+    if not result.held:
+        progress(here.log()[-6000:])
+
+
+def _programs(release: str, root: Path, result: Result) -> None:
+    for page, released, today in REWORDED.get(release, ()):
+        (root / page).write_text((root / page).read_text("utf-8").replace(released, today), "utf-8")
+    cases = _pytest(root / "examples" / "chat", "--continue-on-collection-errors") + _pytest(root, *MANUAL)
+    failures = [(case, its) for case in cases for its in case if its.tag in ("failure", "error")]
+    private = [case for case, its in failures if its.get("message") == "collection failure"]
+    for case, its in failures:
+        progress(f"{release}: {case.get('name')}: {(its.text or '').strip()[-600:]}")
+    result.note(**{f"{release}_files_with_private_names": len(private)})
+    result.at_least(f"{release}_passed", sum(len(case) == 0 for case in cases), 1)
+    result.at_most(f"{release}_failed", len(failures) - len(private), 0)
+
+
+def _pytest(folder: Path, *arguments: str) -> list[ElementTree.Element]:
+    report = folder / "report.xml"
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM_", "DJANGO_"))}
+    command = [sys.executable, "-m", "pytest", f"--junitxml={report}", *arguments]
+    subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.DEVNULL, check=False)
+    return list(ElementTree.parse(report).iter("testcase"))
+
+
+def _export(release: str, folder: Path) -> Path:
+    folder.mkdir(exist_ok=True)
+    archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive, check=True)
+    return folder
+
+
+@contextmanager
+def _webhook() -> Iterator[tuple[str, list[bytes]]]:
+    """Yields the URL of a webhook, and the list of the bodies that it has received."""
+    bodies: list[bytes] = []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
+            self.send_response(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/", bodies
+        finally:
+            server.shutdown()

@@ -1,0 +1,83 @@
+"""Makes a test independent of which process runs it.
+
+The tests of a file run in one process and always in the same order, and what they change there is undone afterwards.
+"""
+
+import os
+import re
+import sys
+import sysconfig
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+from xdist.scheduler import LoadScopeScheduling
+
+import postroom
+from postroom.core.runtime import runtime
+from tests.django_projects.projects import PROJECTS, ROOT
+
+LIBRARIES = tuple(
+    {str(Path(postroom.__file__).parent), *map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))}
+)
+
+PROJECT_FOLDERS = [f"{(project.folder / project.tests).relative_to(ROOT)}/" for project in PROJECTS]
+
+
+class FileScheduling(LoadScopeScheduling):
+    """Gives a process whole files, or larger groups of tests if these share something that is slow to start."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        for folder in PROJECT_FOLDERS:
+            if nodeid.startswith(folder):  # one child process serves a Django project and a database
+                database = re.search(r"\[(postgres|mariadb)", nodeid)
+                return folder + (database[1] if database else "")
+        if "rabbitmq" in nodeid and self.config.getoption("tier") == "short" and not self.config.getoption("area"):
+            return "rabbitmq"  # so that only one node is started
+        return nodeid.partition("::")[0]
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
+    return FileScheduling(config, log)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def isolated_file() -> Iterator[None]:
+    """Gives each file a copy of the runtime, and afterwards restores the environment, the import path and the working
+    directory. It also forgets the applications that the file's tests have imported: their declarations are discarded
+    with the copy, so the next import must declare them again."""
+    environment, import_path, folder = dict(os.environ), list(sys.path), Path.cwd()
+    imported = set(sys.modules)
+    previous = runtime.swap(runtime.current().copy())
+    yield
+    os.chdir(folder)
+    sys.path[:] = import_path
+    for name in os.environ.keys() - environment.keys() - {"PYTEST_CURRENT_TEST"}:
+        del os.environ[name]
+    os.environ.update(environment)
+    runtime.swap(previous)
+    for name in sys.modules.keys() - imported:
+        if _is_application(sys.modules[name]):
+            _forget(name)
+
+
+@pytest.fixture
+def own_registry() -> Iterator[None]:
+    """Keeps the queues, workers and settings of a test away from the other tests of its file."""
+    previous = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(previous)
+
+
+def _is_application(module: ModuleType | None) -> bool:
+    file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
+    return file is not None and not file.startswith(LIBRARIES)
+
+
+def _forget(name: str) -> None:
+    del sys.modules[name]
+    package, _, attribute = name.rpartition(".")
+    if package in sys.modules:
+        vars(sys.modules[package]).pop(attribute, None)  # or `from package import name` would find the old module

@@ -1,0 +1,113 @@
+"""Sorts the tests into tiers.
+
+``short`` is ``make test``, CI adds ``medium``, and ``make test-all`` adds ``slow``. A test is short unless it has
+the marker of another tier, or its fixtures imply one:
+
+- A test that needs a program other than PostgreSQL and RabbitMQ is slow. The marker ``medium`` overrides this.
+- If a parameter repeats a test on a server, that case is medium on PostgreSQL and slow on any other server. The
+  conformance suite is exempt, because the broker is what it tests.
+"""
+
+from collections import Counter
+from enum import IntEnum
+from pathlib import Path
+
+import pytest
+
+from testbed.installed import NOT_INSTALLED
+from tests.django_projects.collection import Check
+
+TESTS = Path(__file__).resolve().parent
+CONFORMANCE = TESTS / "brokers/conformance"
+
+
+class Tier(IntEnum):
+    short = 1
+    medium = 2
+    slow = 3
+
+
+PROGRAM_FIXTURES = {
+    "amqp_tools",
+    "chromium_installed",
+    "mariadb_installed",
+    "nagios",
+    "nginx_installed",
+    "pgbouncer_installed",
+    "prometheus_installed",
+    "supervisor",
+    "systemd",
+}
+PROGRAM_MARKERS = {"browser", "mariadb"}
+"""The tests in Django projects do not have our fixtures, and name their programs with these markers."""
+TIER_OF_A_REPEAT = {"postgres": Tier.medium, "rabbitmq": Tier.slow, "mariadb": Tier.slow}
+
+TIERS = pytest.StashKey[dict[str, Tier]]()
+"""The tier of each collected test by its id, including the tests that were deselected."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=[tier.name for tier in Tier], help="run only the tests of this tier")
+    parser.addoption("--area", action="append", default=[], help="with --tier, also run all tests in tests/AREA")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for area in config.getoption("area"):
+        if not (TESTS / area).is_dir():
+            folders = sorted(path.name for path in TESTS.iterdir() if any(path.glob("**/test_*.py")))
+            raise pytest.UsageError(f"there is no folder tests/{area}; choose from {', '.join(folders)}")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    item.config.stash.setdefault(TIERS, {})[item.nodeid] = _tier_of(item)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if (name := config.getoption("tier")) is None:
+        return
+    areas = [TESTS / area for area in config.getoption("area")]
+    selected, deselected = [], []
+    for item in items:
+        is_chosen = _tier_of(item) is Tier[name] or any(map(item.path.is_relative_to, areas))
+        (selected if is_chosen else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config):
+    """Ends the run with what it has left out, and how to run that."""
+    result = yield
+    reasons = [str(report.longrepr[2]) for report in terminalreporter.stats.get("skipped", [])]
+    missing = Counter(reason.partition(NOT_INSTALLED)[2] for reason in reasons if NOT_INSTALLED in reason)
+    for package, count in sorted(missing.items()):
+        terminalreporter.line(f"Skipped {count} tests because {package} is not installed.", yellow=True)
+    if missing:
+        terminalreporter.line("On Debian or Ubuntu, `sudo make test-deps` installs what is missing.", yellow=True)
+    if others := len(reasons) - missing.total():
+        terminalreporter.line(f"Skipped {others} tests that do not apply to their broker, Python or user.")
+    if config.getoption("tier") == Tier.short.name:
+        terminalreporter.line("Slower tests: `make test AREA=live` adds those of tests/live, `make test-all` all.")
+    return result
+
+
+def _tier_of(item: pytest.Item) -> Tier:
+    markers = {marker.name for marker in item.iter_markers()}
+    if "slow" in markers:
+        tier = Tier.slow
+    elif "medium" in markers:
+        tier = Tier.medium
+    elif PROGRAM_MARKERS & markers or PROGRAM_FIXTURES.intersection(getattr(item, "fixturenames", ())):
+        tier = Tier.slow
+    else:
+        tier = Tier.short
+    if item.path.is_relative_to(CONFORMANCE):
+        return tier
+    return max([tier, *(TIER_OF_A_REPEAT.get(name, tier) for name in _markers_of_parameters(item))])
+
+
+def _markers_of_parameters(item: pytest.Item) -> list[str]:
+    if isinstance(item, Check):
+        return [item.database] if len(item.test["databases"] or ()) > 1 else []
+    return [marker.name for marker in item.callspec.marks] if hasattr(item, "callspec") else []
