@@ -1,6 +1,7 @@
 """Detects an ``asyncio.timeout`` in an async flow. Suspending the flow unwinds the block, so it would never fire."""
 
 import gc
+from itertools import pairwise
 from types import CoroutineType, MethodType
 
 
@@ -26,8 +27,8 @@ def _has_timeout(coroutine: object) -> bool:
     while isinstance(coroutine, CoroutineType):
         held = gc.get_referents(coroutine)
         timeouts = [each.__self__ for each in held if type(each) is MethodType and each.__func__ is leave]
-        if any(each is leave for each in held):  # since Python 3.14, the function and its object are held separately
-            timeouts = held
+        # Since Python 3.14, the function is held separately, and is followed by its object.
+        timeouts += [following for function, following in pairwise(held) if function is leave]
         if any(type(each) is asyncio.Timeout and each.when() is not None for each in timeouts):
             return True
         coroutine = coroutine.cr_await
