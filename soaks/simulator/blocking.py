@@ -56,6 +56,9 @@ class SimpleQueue:
             raise queue.Empty
         return self._items.popleft()
 
+    def qsize(self) -> int:
+        return len(self._items)
+
     def empty(self) -> bool:
         return not self._items
 

@@ -27,6 +27,7 @@ LATENCY = 0.0002
 """The most seconds between the moment at which a thread could go on and the moment at which it does."""
 HELD = 0.002
 """Seconds for which ``catch`` holds a thread."""
+TIME_SLICE = 0.01
 IGNORED_BY_DEFAULT = (signal.SIGCHLD, signal.SIGURG)
 
 
@@ -59,6 +60,7 @@ class Thread(greenlet):
         self.error: type[BaseException] | None = None
         self.turn = 0  # the scheduler ignores entries of earlier turns
         self.has_ended = False
+        self.computed = 0.0  # seconds of CPU time
         self.joining = Waiters()
         self.gr_context = Context()
         self._act = act
@@ -107,6 +109,15 @@ class Thread(greenlet):
     def sleep(self, seconds: float) -> None:
         self.wait(bool, None, max(seconds, 1e-7))
 
+    def compute(self, seconds: float) -> None:
+        """Uses so much CPU time. The threads of a process take turns, as under the GIL."""
+        while seconds > 0:
+            turn = min(seconds, TIME_SLICE)
+            self.process.busy_until = max(self.process.busy_until, self.kernel.now) + turn
+            self.sleep(self.process.busy_until - self.kernel.now)
+            self.computed += turn
+            seconds -= turn
+
     def suspend(self) -> None:
         """Returns to the scheduler. What belongs to a running event loop is kept for each native thread, so this
         hides it meanwhile."""
@@ -150,6 +161,7 @@ class Process:
         self.environment = environment
         self.status: int | None = None
         self.memory = 50_000_000
+        self.busy_until = 0.0  # when the threads that compute have had their turns
         self.dies_with_parent = False
         self.handlers: dict[int, Any] = {}
         self.signals: deque[Callable[[], object]] = deque()
@@ -212,6 +224,8 @@ class Kernel:
 
     def __init__(self, seed: int) -> None:
         self.now = BOOT
+        self.cores = 2
+        self.memory = 16_000_000_000
         self.chance = Random(f"{seed} kernel")
         self.hub = getcurrent()
         self.agenda: list[tuple[float, int, Thread, int]] = []
@@ -246,6 +260,12 @@ class Kernel:
                     process.stdout, process.stderr = sys.stdout, sys.stderr
         finally:
             sys.stdout, sys.stderr = streams
+
+    def resident(self, pid: int) -> int | None:
+        return self.processes[pid].memory if pid in self.processes else None
+
+    def available_memory(self) -> int:
+        return self.memory - sum(process.memory for process in self.processes.values() if process.status is None)
 
     def catch(self, wanted: Callable[[Process, str], bool], seconds: float) -> Process | None:
         """Waits until a process reaches a ``wanted`` step, and returns it while it is held before that step. Returns

@@ -21,8 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
 from typing import Any
 
-from postroom.base.system import child_processes, disks, threads
-from postroom.core.executor import executor, fork, report, slot
+from postroom.base.system import child_processes, container, disks, process_usage, threads
+from postroom.core.executor import executor, fork, freeing, report, slot
 
 from . import blocking, programs, sockets
 from .kernel import BOOT, Kernel, current, exit_process
@@ -45,6 +45,7 @@ def install(kernel: Kernel, seed: int) -> None:
                 "Lock": blocking.Lock,
                 "_allocate_lock": blocking.Lock,
                 "get_ident": lambda: current().ident,
+                "get_native_id": lambda: current().ident,
                 "current_thread": lambda: current().handle,
                 "main_thread": lambda: current().process.main.handle,
             },
@@ -75,13 +76,21 @@ def install(kernel: Kernel, seed: int) -> None:
             },
             random: {"_urandom": entropy.randbytes},
             signal: {"signal": programs.set_handler, "getsignal": programs.get_handler, "siginterrupt": _nothing},
-            faulthandler: {"register": programs.print_stacks, "dump_traceback": programs.dump_stacks},
+            faulthandler: {"register": programs.dump_stacks_on},
             subprocess: {"Popen": programs.Popen},
             gc: {"freeze": _nothing},
             sys: {"stdin": io.StringIO()},
             logging.Logger: {"callHandlers": _log},
             # Postroom's own functions that use the system by other means.
             child_processes: {"prctl": programs.prctl},
+            container: {"cores": lambda: kernel.cores, "available_memory": kernel.available_memory},
+            process_usage: {
+                "resident": kernel.resident,
+                "peak_resident": kernel.resident,
+                "thread_demand": lambda _, ident: kernel.threads[ident].computed if ident else None,
+                "has_children": lambda *_: False,
+            },
+            freeing: {"share_one_heap": _nothing},
             disks: {"of_this_process": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
             fork: {"obstacle": lambda _: ""},

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Tick, cron
 from postroom.base.settings import DJANGO
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, ShuttingDown, TimeLimitReached
 from postroom.base.version import VERSION as _VERSION
 from postroom.base.wire.event import Event, Progress
 from postroom.core.publish.cancel import acancel_event, cancel_event
@@ -63,6 +63,7 @@ __all__ = [
     "Retry",
     "RetryRule",
     "Run",
+    "ShuttingDown",
     "StepFailed",
     "Tick",
     "TimeLimitReached",

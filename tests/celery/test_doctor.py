@@ -54,7 +54,7 @@ def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
     doctor = caller.command("doctor")
     assert doctor.wait(PATIENCE) == 1
     assert [line[:2] for line in caller.log(doctor).splitlines() if " celery: " in line] == ["ok"]
-    assert "process_queue -Q first-named-here" in caller.log(doctor)
+    assert "worker -Q first-named-here" in caller.log(doctor)
 
 
 @pytest.mark.medium

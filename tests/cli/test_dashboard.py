@@ -97,7 +97,7 @@ def test_its_commands_can_be_pasted(stage: Stage, flags: tuple[str, ...]) -> Non
     shown = Dashboard(stage, *flags, host=_ipv6())
     assert shown.way_in.startswith(shown.url)
     with opener.open(shown.way_in, timeout=PATIENCE) as answer:
-        command = " ".join(["postroom process_queue --queue plain", *flags])
+        command = " ".join(["postroom worker plain", *flags])
         assert f"<code>{command}</code>" in answer.read().decode()
     assert stage.stop(shown.process) == 0
 

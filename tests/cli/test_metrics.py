@@ -50,7 +50,7 @@ def accepted(text: str) -> None:
 @pytest.mark.medium
 def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
     stage.broker.declare("plain")
-    assert command(stage, "running", "plain") == "no consumer runs: postroom process_queue --all starts one\n"
+    assert command(stage, "running", "plain") == "no consumer runs: postroom worker starts one\n"
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.broker.figures("plain").consumers == 1)
     consumer.send_signal(signal.SIGSTOP)

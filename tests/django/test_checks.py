@@ -310,7 +310,7 @@ def test_a_jobs_module_that_cannot_be_imported_is_reported(tmp_path: Path) -> No
     [
         ("process_queue --all --burst", "write --until-empty"),
         ("postroom process_queue --burst", "write --until-empty"),
-        ("postroom worker", "write manage.py postroom process_queue --all"),
+        ("postroom worker --burst", "write --until-empty"),
     ],
 )
 def test_a_guessed_command_fails_with_our_spelling(tmp_path: Path, guess: str, ours: str) -> None:

@@ -55,6 +55,7 @@ def expected() -> dict[str, list[float]]:
         "the result of a flow": [],
         "the parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
         "the number of queues": [],
+        "jobs that `postroom worker` runs": of("base.policy.sizing", "MAX_THREADS", "MAX_TASKS"),
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "events that a consumer holds": of("base.policy.prefetch", "MAX_HELD"),

@@ -17,6 +17,8 @@ DEFAULT_BROKER = "sqlite:///postroom.db"
 TEST_BROKER: Final = "memory://postroom-testing"
 """The queues of a test, which exist only in the memory of its process."""
 DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
+WORKER_GRACE: Final = 25.0  # the same for `postroom worker`; Heroku and Kubernetes kill a process after 30 s
+MAX_GRACE: Final = 3600.0
 DJANGO = "django"
 """The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
 WORKERS = "workers"
@@ -111,6 +113,11 @@ SETTINGS = tuple(
 """The names of the settings that the application, environment variables and flags can set."""
 
 MIN_SECRET_LENGTH = 32
+
+
+def default_grace(is_worker: bool) -> float:
+    """Returns the grace period of ``postroom worker``, or else that of ``process_queue``."""
+    return WORKER_GRACE if is_worker else DEFAULT_GRACE
 
 
 def names_database(broker: str) -> bool:

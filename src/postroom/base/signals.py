@@ -80,6 +80,12 @@ class EventCancelled(BaseException):
     and by the ``Run`` of a cancelled flow. It is a ``BaseException``. The event is not retried."""
 
 
+class ShuttingDown(BaseException):
+    """Raised inside a worker that is still running when the grace period of a shutdown ends, so that its ``finally``
+    blocks run. The event goes back to its queue, and no attempt is counted. An async worker gets
+    ``asyncio.CancelledError`` instead."""
+
+
 # Results of tasks store an exception by its path, and processes of release 0.3 and earlier must find it too.
 for _kind in (Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached):
     _kind.__module__ = "postroom.queues.signals"

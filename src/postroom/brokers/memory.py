@@ -471,7 +471,7 @@ class MemorySession(Session):
         return 0  # deliveries never stall: they arrive in the loop's next iteration
 
     async def shared(self, queue: str) -> bool:
-        return self._broker.figures(queue).consumers > 1
+        return self._broker.figures(queue).consumers > int(self.takes(queue))
 
     def takes(self, queue: str) -> bool:
         return queue in self._subscriptions

@@ -179,7 +179,7 @@ class Session(ABC):
 
     @abstractmethod
     async def shared(self, queue: str) -> bool:
-        """Returns whether the queue has other consumers too. Raises BrokerError."""
+        """Returns whether another session subscribes to the queue. Raises BrokerError."""
 
     @abstractmethod
     def resubscribe(self, queue: str) -> None:

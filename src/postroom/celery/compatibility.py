@@ -257,7 +257,7 @@ GROUPS: Final = (
     Group(Support.UNSUPPORTED, "no beat is embedded in a consumer", "use beat_init", signals="beat_embedded_init"),
     Group(
         Support.UNSUPPORTED,
-        "process_queue takes no custom options",
+        "postroom worker takes no custom options",
         "read an environment variable",
         signals="user_preload_options",
     ),

@@ -237,7 +237,7 @@ def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
             yield Finding.problem(
                 f"queue {name}",
                 f"{counted(figures.ready + (figures.delayed or 0), 'task')} waiting, and no consumer",
-                f"add it to task_queues, or run postroom process_queue -Q {name.removeprefix(CELERY_PREFIX)}",
+                f"add it to task_queues, or run postroom worker -Q {name.removeprefix(CELERY_PREFIX)}",
             )
 
 

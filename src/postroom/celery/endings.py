@@ -22,6 +22,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
 from postroom.base.policy.verdict import Ending
+from postroom.base.system.application_log import log_to_application
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 
@@ -102,6 +103,8 @@ def fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
                 task, task.after_return, states.FAILURE, error, context.id, context.args, context.kwargs, None
             )
         send_failure(task, context, error)
+    text = f"Task {task.name}[{context.id}] failed: {error!r}"
+    log_to_application("celery.worker.request", logging.ERROR, text, "", {})
 
 
 def send_failure(task: Task, context: Context, error: BaseException) -> None:

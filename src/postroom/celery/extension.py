@@ -147,5 +147,6 @@ class CeleryExtension(Extension):
             records_starts=True,
             start_intervals=self._start_intervals,
             sets_time_limits=True,
+            logs_failures=True,
             sibling_prefix=CELERY_PREFIX,
         )

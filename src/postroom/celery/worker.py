@@ -17,7 +17,17 @@ from kombu.serialization import prepare_accept_content
 
 from postroom.base import exception_text
 from postroom.base.policy import blame
-from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, Signal, TooLate
+from postroom.base.signals import (
+    Bury,
+    Drop,
+    EventCancelled,
+    NeedsNewerCode,
+    Republished,
+    Retry,
+    ShuttingDown,
+    Signal,
+    TooLate,
+)
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.extend import Attempt, current_attempt
@@ -76,7 +86,7 @@ class TaskRunner:
             if isinstance(error, exceptions.Reject):  # raised by a handler, such as on_success
                 _reject(task, request, error)
             if run.outcome is None:
-                if isinstance(error, EventCancelled):  # the consumer knows why, and has the ending recorded
+                if isinstance(error, EventCancelled | ShuttingDown):  # the consumer has the ending recorded
                     raise
                 _end_untraced(task, request, error if run.error is None else run.error)
             info = run.outcome

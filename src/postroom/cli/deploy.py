@@ -8,7 +8,7 @@ from typing import Any
 
 from .app_and_broker import application_for
 from .errors import UsageError
-from .input import add_grace, add_pool_size, pool_flags
+from .input import add_consumer_choice, pool_flags
 
 OUTPUTS = ("supervisor", "systemd", "kubernetes", "cron", "nagios", "prometheus")
 
@@ -29,8 +29,7 @@ def add_arguments(parser: Any) -> None:
         metavar="NAME",
         help="for kubernetes: the namespace of all objects. Without it none is named, or 'default' with RabbitMQ",
     )
-    add_pool_size(parser)
-    add_grace(parser)
+    add_consumer_choice(parser)
 
 
 def run(args: Any) -> None:
@@ -49,6 +48,7 @@ def run(args: Any) -> None:
         name=args.name,
         pool=pool_flags(args),
         grace=args.grace,
+        is_worker=args.worker,
         image=args.image,
         namespace=args.kubernetes_namespace,
     )

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from postroom.base.settings import DEFAULT_GRACE
+from postroom.base.settings import DEFAULT_GRACE, WORKER_GRACE
 from postroom.base.text.printable import show
 from postroom.base.url import masked
 
@@ -54,9 +54,20 @@ def add_pool_size(parser: Any) -> None:
     )
 
 
-def add_grace(parser: Any) -> None:
-    """Adds the option that says how long a consumer waits at shutdown."""
-    add_seconds(parser, "--grace", DEFAULT_GRACE, "time for running events to finish at shutdown")
+def add_consumer_choice(parser: Any) -> None:
+    """Adds the options of ``run`` and ``deploy`` that choose the consumer and its grace period."""
+    parser.add_argument(
+        "--worker", action="store_true", help="start postroom worker, which sizes itself, instead of process_queue"
+    )
+    add_pool_size(parser)
+    parser.add_argument(
+        "--grace",
+        metavar="SECONDS",
+        type=seconds,
+        help=f"time for running events to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or "
+        f"{WORKER_GRACE:g} with --worker, or the longest timeout that a job declares, up to an hour. "
+        "Celery's tasks get an hour",
+    )
 
 
 def pool_flags(args: Any) -> list[str]:

@@ -62,7 +62,7 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
     name = words[0].replace("-", "_")
     if name not in VERBS:
         return _complain(f"there is no command {words[0]!r}{command_hint(words[0], VERBS)}", 2)
-    if name == "process_queue" and (wrong := wrong_flag(words)):
+    if name in ("worker", "process_queue") and (wrong := wrong_flag(words, name)):
         return _complain(wrong, 2)
     for word in words:
         if not is_text(word):

@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from .app_and_broker import application_for
-from .input import add_grace, add_pool_size, pool_flags
+from .input import add_consumer_choice, pool_flags
 
 
 def add_arguments(parser: Any) -> None:
@@ -22,8 +22,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--json", action="store_true", help="print one JSON object per line, with the program that it came from"
     )
-    add_pool_size(parser)
-    add_grace(parser)
+    add_consumer_choice(parser)
 
 
 def run(args: Any) -> None:
@@ -37,4 +36,4 @@ def run(args: Any) -> None:
     from .supervise import run as supervise
 
     hear_signals()
-    asyncio.run(supervise.run(app, args.grace, pool_flags(args), args.reload, args.json))
+    asyncio.run(supervise.run(app, args.worker, args.grace, pool_flags(args), args.reload, args.json))

@@ -66,7 +66,7 @@ def run(args: Any) -> None:
                 show(f"\nThe worker of {safe(each.event)} is here:")
                 show(safe_lines(each.stack.rstrip()))
     elif not silent:
-        show(typed("no consumer runs: postroom process_queue --all starts one"))
+        show(typed("no consumer runs: postroom worker starts one"))
 
 
 def _other_activity(reports: list[WorkerReport]) -> str:

@@ -6,7 +6,8 @@ from postroom.base.settings import DJANGO
 from postroom.core.runtime.runtime import current
 
 VERBS = {
-    "process_queue": "run the workers of queues until SIGTERM",
+    "worker": "run jobs until SIGTERM, as many at a time as this machine can",
+    "process_queue": "the same with Zulip's defaults: one event of each queue at a time",
     "run": "run all workers and the other programs of the settings",
     "relay": "publish the events that wait in the outbox",
     "live": "serve live events to browsers",

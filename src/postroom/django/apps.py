@@ -10,13 +10,14 @@ from typing import Any, NoReturn, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.apps import AppConfig, apps
+from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
 from postroom.base.system.submodules import import_submodule
 from postroom.base.wire.message import Message
 from postroom.errors import DeclarationError
-from postroom.extend import current, job_modules
+from postroom.extend import StatementScope, current, job_modules
 
 from . import database_broker, manage
 from .connection_pools import connection_pools
@@ -68,6 +69,9 @@ class DjangoDatabase:
     broker_url = staticmethod(database_broker.url_of)
     connection_pools = staticmethod(connection_pools)
 
+    def vendor(self) -> str:
+        return connections[databases()[0].name].vendor
+
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         await asyncio.to_thread(publish_in_transaction, queue, messages, delay, None)
 
@@ -104,6 +108,12 @@ class DjangoDatabase:
         )
 
 
+def _note_connection(**kwargs: Any) -> None:
+    """Tells ``postroom worker`` that the event uses the database, even if the project is not its application."""
+    if (scope := StatementScope.current()) is not None:
+        scope.has_connected = True
+
+
 class PostroomConfig(AppConfig):
     """Reads ``POSTROOM`` and imports the queues. Opens no connection."""
 
@@ -128,6 +138,7 @@ class PostroomConfig(AppConfig):
         take_settings(DjangoDatabase())
         database_broker.remember_names()
         connection_created.connect(database_broker.when_connected)
+        connection_created.connect(_note_connection)
         post_migrate.connect(database_broker.make_tables, sender=self)
         if apps.is_installed("django.contrib.auth"):
             from .live_logins import connect_receivers

@@ -123,6 +123,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         worker: Any = consume_async if is_async else consume
         name_after(worker, target)
         worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
+        worker.is_job = True
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
         _declare_steps(self, name, is_async, definition)
@@ -223,7 +224,9 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
 
     of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, StepPayload, **limits)
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
-    for_steps._register(run_async_step if is_async else run_step, extensions=("flows",))
+    worker: Any = run_async_step if is_async else run_step
+    worker.is_job = True
+    for_steps._register(worker, extensions=("flows",))
 
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:

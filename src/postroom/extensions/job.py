@@ -218,4 +218,5 @@ def _worker(function: Any, signature: inspect.Signature) -> Callable[[Any], Any]
 
     worker = call_async if inspect.iscoroutinefunction(function) else call
     name_after(worker, function)
+    vars(worker)["is_job"] = True
     return worker

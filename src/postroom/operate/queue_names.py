@@ -33,7 +33,7 @@ def require_queue(broker: Broker, queue: str) -> None:
     raise UnknownQueue(f"there is no queue {queue!r}{job_is_on(queue, with_job) or did_you_mean(queue, names)}")
 
 
-OVERDUE_REMEDY = "postroom process_queue runs them; postroom cancel deletes one"
+OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"
 
 
 def describe_overdue(count: int) -> str:

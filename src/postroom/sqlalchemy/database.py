@@ -233,6 +233,9 @@ class SQLAlchemyDatabase:
     def open_outbox(self, name: str) -> OutboxDatabase:
         return self._outbox.open()
 
+    def vendor(self) -> str:
+        return self.binding.url.get_backend_name()
+
     def connection_pools(self) -> list[ConnectionPool]:
         return connection_pools(self.binding)
 

@@ -28,12 +28,12 @@ class FaultyDrain(Drain):
 
     def take(self, queue: QueueState) -> list[InFlightEvent]:
         """Takes the next events, but delays or reorders some, or duplicates them within a batch."""
-        if queue.alone:
+        if queue.suspects.groups:
             return super().take(queue)
         size = queue.declaration.batch_size if queue.is_batch else 1
         taken: list[InFlightEvent] = []
         while queue.waiting and len(taken) < size:
-            (event,) = queue.take(1)
+            (event,) = queue.waiting.take(1)
             if queue.waiting and self._deals("out_of_order", event):
                 queue.waiting.insert(self.faults.dice.randint(1, min(AHEAD, len(queue.waiting))), event)
             elif self._deals("late", event):
@@ -47,7 +47,7 @@ class FaultyDrain(Drain):
             if queue.is_batch and self.faults.dice.random() < 0.5 and self._deals("twice", each)
         ]
         room = max(0, size - len(doubles))
-        queue.put_back(taken[room:])
+        queue.waiting.put_back(taken[room:])
         return taken[:room] + doubles
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:

@@ -75,8 +75,8 @@ def test_a_guessed_name_does_not_exist() -> None:
 @pytest.mark.parametrize(
     ("guess", "ours"),
     [
-        ("worker", "process_queue --all"),
-        ("-A shop worker", "process_queue --all --app MODULE"),
+        ("worker --burst", "write --until-empty"),
+        ("-A shop worker", "worker --app MODULE"),
         ("process_queue --burst", "write --until-empty"),
         ("process_queue --all --workers=4", "write --processes N"),
     ],

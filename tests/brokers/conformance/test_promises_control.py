@@ -19,6 +19,7 @@ from tests.brokers.conformance.site import Site, ids, letters, message, messages
 
 
 def test_a_pause_stops_every_consumer_and_a_resume_starts_them(site: Site, broker: Broker, queue: str) -> None:
+    broker.declare(queue)  # a subscription declares it only in the background
     consumers = [site.consumer(), site.mortal()]
     for consumer in consumers:
         consumer.subscribe(queue, 5)

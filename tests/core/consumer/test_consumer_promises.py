@@ -103,16 +103,17 @@ def test_the_first_crash_of_a_suspect_with_its_consumer_is_counted(simulated: Si
     assert simulated.reasons("plain").keys() == {bad}
 
 
-def test_the_hard_limit_holds_beside_an_event_with_a_long_time_limit(simulated: SimulatedStage) -> None:
+def test_the_kill_of_an_overdue_event_waits_for_the_time_limit_of_its_neighbour(simulated: SimulatedStage) -> None:
     simulated.publish("timed_threads", {"do": "sleep", "n": "neighbour"}, headers={h.TIMEOUT: 100})
     simulated.publish("timed_threads", {"do": "swallow", "n": "late"})
     simulated.consumer("--queue", "timed_threads", "--kill-after", "2")
     simulated.until(lambda: len(simulated.ns("begin")) == 2)
     (executor,) = {effect["pid"] for effect in simulated.effects("begin")}
-    time.sleep(1 + 2 + 1)  # the soft limit, the hard limit, and half of the neighbour's grace
-    assert simulated.alive(executor), "the neighbour gets time to finish"
-    time.sleep(2)
-    assert not simulated.alive(executor), "the neighbour postpones the kill by no more than --kill-after"
+    time.sleep(20)
+    assert simulated.alive(executor)
+    assert simulated.ns("begin").count("neighbour") == 1
+    time.sleep(85)
+    assert not simulated.alive(executor)
 
 
 def test_a_given_grace_period_holds_for_a_task_of_celery(simulated: SimulatedStage, monkeypatch) -> None:

@@ -44,7 +44,7 @@ class Pool:
         return executor
 
     def run(self, executor, queue, events, slots):
-        executor.send(executor.assign(queue.name, events, slots))
+        executor.send(executor.workload.assign(queue.name, events, slots))
 
     def received(self, executor, work):
         self.allowed[executor, work.queue] = work.slots
@@ -69,8 +69,8 @@ class Pool:
         self.running[where] -= 1
         self.used[name] += seconds
         self.start(where)
-        executor.take([place])
-        queue.measured(seconds, 1)
+        executor.workload.take([place])
+        queue.timing.add(seconds, 1)
         self.dispatcher.ran(queue, seconds)
         self.dispatcher.feed()
 

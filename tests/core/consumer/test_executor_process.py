@@ -6,7 +6,7 @@ import pytest
 
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.session import Delivery
-from postroom.core.consumer import executor_process
+from postroom.core.consumer import executor_process, workload
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.executor.failure import Recalled
@@ -35,7 +35,7 @@ def test_the_consumer_rests_while_an_executor_ends_without_grace(monkeypatch: py
     async def end() -> int:
         executor = ExecutorProcess(0.0, asyncio.get_running_loop())
         executor.spawn(Start("", {}, [], False))
-        looked = executor.events = Looked()
+        looked = executor.workload.events = Looked()
         executor.end()
         await asyncio.sleep(0.3)
         executor.kill()
@@ -47,7 +47,7 @@ def test_the_consumer_rests_while_an_executor_ends_without_grace(monkeypatch: py
 
 def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """No later event may take the place of one that still runs, as the executor reports places."""
-    monkeypatch.setattr(executor_process, "PLACES", 8)
+    monkeypatch.setattr(workload, "PLACES", 8)
     monkeypatch.setattr(executor_process, "python", lambda *words: ["true"])  # nobody need run them
 
     async def pass_by() -> None:
@@ -55,12 +55,12 @@ def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.Monke
         executor.spawn(Start("", {}, [], False))
         executor.serve([DECLARED], 1)
         slow, *others = [InFlightEvent(Delivery("q", Message(new_id(), b"", {}, 0.0), 0, None)) for _ in range(30)]
-        executor.assign("q", [slow])
+        executor.workload.assign("q", [slow])
         for event in others:
-            executor.assign("q", [event])
-            (place,) = (place for place, each in executor.events.items() if each is event)
-            assert executor.take([place]) == [event]
-        assert list(executor.events.values()) == [slow]
+            executor.workload.assign("q", [event])
+            (place,) = (place for place, each in executor.workload.events.items() if each is event)
+            assert executor.workload.take([place]) == [event]
+        assert list(executor.workload.events.values()) == [slow]
         executor.process.wait()
 
     asyncio.run(pass_by())
@@ -75,13 +75,13 @@ def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPat
         executor.spawn(Start("", {}, [], False))
         executor.serve([DECLARED], 1)
         started, held = (InFlightEvent(Delivery("q", Message(new_id(), b"1", {}, 0.0), 0, tag)) for tag in (1, 2))
-        executor.assign("q", [started, held])
-        slot = Slot(executor._scoreboard)
+        executor.workload.assign("q", [started, held])
+        slot = Slot(executor.workload.scoreboard)
         slot.arm(1)
-        assert (executor.hold_back(started), executor.hold_back(held)) == (False, True)
+        assert (executor.workload.hold_back(started), executor.workload.hold_back(held)) == (False, True)
         with pytest.raises(Recalled):
             slot.arm(2)
-        executor.take([2])
+        executor.workload.take([2])
         slot.arm(2)  # for the next event at this place
         executor.ended(executor.process.wait())
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from postroom.core.consumer.pool_size import cores
+from postroom.base.system.container import cores
 
 V1 = {"cpu/cpu.cfs_period_us": "100000\n"}
 

@@ -32,20 +32,20 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
         async def arrive(name):
             pool = SimpleNamespace(served=[queues[name]], stopping=False)
             quarantine = Quarantine(pool, executors, deliveries)
-            quarantine.executor = SimpleNamespace(able=True, events={}, alone=True)
+            quarantine.executor = SimpleNamespace(able=True, workload=SimpleNamespace(events={}), alone=True)
             message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
             quarantine.arrived(in_flight.arrived(Delivery(name, message, 0, 1)))
 
         await arrive("one")
         await arrive("two")  # while the first waits for others to go back
-        assert await soon(lambda: queues["one"].alone and sent_away == ["two"])
-        queues["one"].alone.clear()
-        executors.all = [SimpleNamespace(alone=True, events={1: "the first"})]
+        assert await soon(lambda: queues["one"].suspects.groups and sent_away == ["two"])
+        queues["one"].suspects.groups.clear()
+        executors.all = [SimpleNamespace(alone=True, workload=SimpleNamespace(events={1: "the first"}))]
         await arrive("two")  # while the first runs
         assert await soon(lambda: sent_away == ["two", "two"])
         executors.all = []
         await arrive("two")
-        assert await soon(lambda: queues["two"].alone)
+        assert await soon(lambda: queues["two"].suspects.groups)
 
     asyncio.run(arrive_and_settle())
 
@@ -57,12 +57,12 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
         deliveries = SimpleNamespace(queues={"one": queue}, settlement=settlement)
         quarantine = Quarantine(SimpleNamespace(served=[queue], stopping=False), SimpleNamespace(all=[]), deliveries)
-        quarantine.executor = SimpleNamespace(able=True, events={}, alone=True)
+        quarantine.executor = SimpleNamespace(able=True, workload=SimpleNamespace(events={}), alone=True)
         event = in_flight.arrived(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.arrived(event)
         settlement.cancelled(event, Cancelled(0.0, bury=False))
-        assert await soon(lambda: not queue.awaits_suspect)
-        assert not queue.alone
+        assert await soon(lambda: not queue.suspects.is_expected)
+        assert not queue.suspects.groups
 
     asyncio.run(cancel())
 

@@ -185,7 +185,7 @@ def waits(queue: QueueState, *names: str) -> None:
 
 
 def started(queue: QueueState, most: int) -> str:
-    return "".join(event.delivery.message.id for event in queue.take(most))
+    return "".join(event.delivery.message.id for event in queue.waiting.take(most))
 
 
 def test_urgent_events_start_before_those_that_have_waited_longer() -> None:
@@ -212,7 +212,7 @@ def test_one_of_five_events_is_not_urgent() -> None:
 def test_urgent_events_that_come_back_stay_before_later_ones() -> None:
     queue = QueueState(DECLARATION)
     waits(queue, *"ab", *"AB")
-    queue.put_back(queue.take(2))
+    queue.waiting.put_back(queue.waiting.take(2))
     waits(queue, "C")
     queue.remove(queue.waiting[0])
     waits(queue, "D")

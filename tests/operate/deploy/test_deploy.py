@@ -128,6 +128,14 @@ def test_the_pool_and_the_grace_period_go_to_the_consumer(local: Project, output
     assert set(re.findall(r"(?:stopwaitsecs|TimeoutStopSec)=(\d+)", text)) == {"3605"}
 
 
+def test_the_grace_period_is_enough_for_the_longest_declared_timeout(local: Project) -> None:
+    assert " worker --app=shop --grace=25 --shared" in local.ok("deploy", "systemd", "--worker")
+    add_queue(local, "exports", ", timeout=900")
+    text = local.ok("deploy", "systemd", "--worker")
+    assert "--grace=900 " in text
+    assert "TimeoutStopSec=905" in text
+
+
 def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project) -> None:
     """PostgreSQL's client looks for certificates in the home, and Celery's tasks have no grace period by default."""
     units, programs = (local.ok("deploy", output, "--user", "shopper") for output in ("systemd", "supervisor"))

@@ -182,3 +182,10 @@ def test_the_address_of_the_pods_has_both_families(monkeypatch) -> None:
     first, second = _listen("*", 0)
     with first, second:
         assert asyncio.run(of_endpoint()) == {first.family, second.family} == {socket.AF_INET, socket.AF_INET6}
+
+
+def test_a_worker_gets_limits_within_which_it_sizes_itself(tmp_path: Path) -> None:
+    printed = project(tmp_path, POSTGRESQL).ok("deploy", "kubernetes", "--worker")
+    (container,) = objects(printed, "Deployment")["postroom-shop-shared"]["spec"]["template"]["spec"]["containers"]
+    assert "worker" in container["command"]
+    assert container["resources"]["limits"] == {"cpu": "2", "memory": "2Gi"}

@@ -59,7 +59,7 @@ def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
     findings = _findings(project, status=1)
     unconsumed = _about(findings, "nobody consumes")
     assert unconsumed["level"] == "problem"
-    assert unconsumed["mend"] == f"postroom process_queue --queue {project.invites}"
+    assert unconsumed["mend"] == f"postroom worker {project.invites}"
     assert _about(findings, "1 dead letter")["mend"] == f"postroom dead list {project.invites}"
     project.ok("pause", project.invites)
     findings = _findings(project, status=0)

@@ -65,7 +65,7 @@ def test_from_start_to_end(project: Project) -> None:
     result = check(project, "consumers")
     assert result.status == 2
     assert f"{invites}: " in result.out
-    assert f"next: postroom process_queue --queue {invites}" in result.out
+    assert f"next: postroom worker {invites}" in result.out
     publish(project, 7, 8)
     assert "[no-consumers]" in check(project, "queues").out
     with consuming(project) as consumer:

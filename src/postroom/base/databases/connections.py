@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Hashable, Sequence
+from enum import StrEnum
 from typing import Any, Final, Self
 
 from msgspec import Struct
@@ -39,6 +40,20 @@ class ConnectionTarget(Struct, frozen=True):
             return cls()
         superuser = info.parameter_status("is_superuser")
         return cls(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
+
+
+class DatabaseKind(StrEnum):
+    """What an application uses as its database, as far as that limits how many jobs may run at a time."""
+
+    NONE = "none"
+    SQLITE = "sqlite"
+    """Django or a bound engine uses SQLite, which has one writer at a time."""
+    POSTGRESQL = "postgresql"
+    """Django or a bound engine uses PostgreSQL, which can be asked for its free connections."""
+    OTHER = "other"
+    """Django or a bound engine uses another server."""
+    UNBOUND = "unbound"
+    """The application imports a database library, but Postroom cannot tell which jobs use it."""
 
 
 class ConnectionPool(Struct, frozen=True, array_like=True):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from enum import StrEnum
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -15,6 +16,24 @@ MAX_RUNNING: Final = 100
 
 ConsumerMoment = Literal["ready", "stopping", "stopped"]
 """The points in its life that a consumer announces to the application."""
+
+
+class Bottleneck(StrEnum):
+    """Why a consumer runs no more events of a queue at a time."""
+
+    DECLARED = "declared"
+    """The worker's ``concurrency`` or ``processes``, or their default of 1."""
+    PROCESS_QUEUE = "process_queue"
+    """It is a job, which ``process_queue`` runs one at a time."""
+    POOL = "pool"
+    """The pool has a fixed size."""
+    STARTING = "starting"
+    CEILING = "ceiling"
+    CORES = "cores"
+    MEMORY = "memory"
+    CONNECTIONS = "connections"
+    CONNECTION_POOL = "connection pool"
+    FAILURES = "failures"
 
 
 class Running(Struct, frozen=True):
@@ -114,6 +133,7 @@ class WorkerReport(Struct, frozen=True):
     orphans: int = 0  # events that it holds until it knows whether another consumer still runs them
     commonest_name: KeyShare | None = None  # among the events that it holds
     batched: int = 0  # the events of running batches, besides the first of each
+    bottleneck: str = ""  # a ``Bottleneck``, possibly of a later release, while all its slots are in use
 
     @property
     def started(self) -> int:

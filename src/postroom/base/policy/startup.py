@@ -6,12 +6,14 @@ from msgspec import Struct
 
 
 class PoolFlags(Struct, frozen=True):
-    """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``."""
+    """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``.
+    ``adapts`` is true for ``postroom worker``."""
 
     processes: int | None = None
     threads: int | None = None
     concurrency: int | None = None
     cores: int = 1
+    adapts: bool = False
 
 
 class Startup(Struct):

@@ -89,9 +89,9 @@ NAMES: Final = _by_guess(
 
 COMMANDS: Final = _by_guess(
     {
-        "postroom process_queue --all": "worker workers consume consumer rqworker db_worker run_huey rundramatiq",
-        "postroom process_queue --all, which also publishes the scheduled events": "beat scheduler",
-        "postroom process_queue --all --app MODULE": "-A",
+        "postroom worker": "workers consume consumer rqworker db_worker run_huey rundramatiq",
+        "postroom worker, which also publishes the scheduled events": "beat scheduler",
+        "postroom worker --app MODULE": "-A",
         "postroom queues": "info status stats inspect",
         "postroom dashboard": "flower",
         "postroom purge_queue": "purge empty flush",
@@ -114,7 +114,7 @@ FLAGS: Final = _by_guess(
         "nothing instead, because every consumer publishes the scheduled events": "--beat -B --with-scheduler",
     }
 )
-"""The flags of ``process_queue``."""
+"""The flags of ``worker`` and ``process_queue``."""
 
 
 def no_method(job: str, method: str) -> str:
@@ -164,7 +164,7 @@ def command_hint(word: str, known: Collection[str]) -> str:
     return f": write {COMMANDS[word]}" if word in COMMANDS else did_you_mean(word.replace("-", "_"), list(known))
 
 
-def wrong_flag(words: Iterable[str]) -> str | None:
-    """Returns the error for the first of ``FLAGS`` among the arguments of ``process_queue``, if there is one."""
+def wrong_flag(words: Iterable[str], verb: str = "process_queue") -> str | None:
+    """Returns the error for the first of ``FLAGS`` among the arguments of a consumer, if there is one."""
     flags = (word.partition("=")[0] for word in words)
-    return next((f"process_queue has no option {flag}: write {FLAGS[flag]}" for flag in flags if flag in FLAGS), None)
+    return next((f"{verb} has no option {flag}: write {FLAGS[flag]}" for flag in flags if flag in FLAGS), None)

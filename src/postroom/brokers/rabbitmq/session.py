@@ -581,7 +581,11 @@ class RabbitMQSession(Session):
 
     async def shared(self, queue: str) -> bool:
         connection = self._connection
-        return connection is not None and connection.alive and (await self.count(connection, queue))[1] > 1
+        if connection is None or not connection.alive:
+            return False
+        own = int(queue in self._subscriptions and self._subscriptions[queue].wanted is not None)
+        _, consumers = await self.count(connection, queue)
+        return consumers > own
 
     async def count(self, connection: Connection, queue: str) -> tuple[int, int]:
         """Returns a queue's numbers of ready events and consumers. Both are 0 if the queue is missing, or if this

@@ -131,7 +131,8 @@ class TableSession(Session):
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
 
     async def shared(self, queue: str) -> bool:
-        return await self._loop.run_in_executor(None, self._broker.count_consumers, queue) > 1
+        own = int(queue in self._prefetch)
+        return await self._loop.run_in_executor(None, self._broker.count_consumers, queue) > own
 
     def resubscribe(self, queue: str) -> None:
         """Repeats the subscription, which makes the thread check the queue again."""

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from postroom.base.system.child_processes import python
 from postroom.core.queues import registry
+from postroom.core.queues.grace import needed_grace
 from postroom.core.queues.project import is_own_package
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import settings
@@ -30,6 +31,7 @@ class Application(Struct):
     workers: int = 0  # the number of queues that have a worker
     outbox: bool = False
     live: bool = False  # browsers receive live events
+    needed_grace: float = 0.0
     folders: list[str] = []  # the source folders of the modules that were imported
     mistake: str = ""  # why the application cannot run
 
@@ -65,6 +67,7 @@ def _answer(fd: int, app: str) -> None:
             len(registry.assignments()),
             any(source.used for source in sources()),
             current.live_secret is not None,
+            needed_grace(),
         )
         if not answer.workers and not answer.programs:
             answer.mistake = (

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
 
-from postroom.base.settings import LIVE, RELAY, WORKERS
+from postroom.base.settings import LIVE, RELAY, WORKERS, default_grace
 from postroom.base.system.child_processes import python
 from postroom.base.text.printable import show
 from postroom.errors import DeclarationError, PostroomError
@@ -17,9 +17,10 @@ from .output import Output
 from .supervisor import Program, Supervisor
 
 
-async def run(app: str, grace: float, pool: list[str], reload: bool, as_json: bool) -> None:
-    """Runs the application's workers and programs until a signal stops them. ``pool`` has the flags that size the
-    consumer. With ``reload``, the workers reload when a Python file is saved.
+async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], reload: bool, as_json: bool) -> None:
+    """Runs the application's workers and programs until a signal stops them. ``is_worker`` chooses the consumer's
+    command, and ``pool`` has the flags that size it. Without ``grace``, the application's time limits decide.
+    With ``reload``, the workers reload when a Python file is saved.
 
     If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed."""
     if reload and find_spec("watchfiles") is None:
@@ -29,7 +30,10 @@ async def run(app: str, grace: float, pool: list[str], reload: bool, as_json: bo
         if not reload:
             raise DeclarationError(application.mistake)
         application = await _ask_after_save(app, application)
-    programs = _programs(app, application, grace, pool, as_json)
+    if grace is None:
+        grace = max(default_grace(is_worker), application.needed_grace)
+    consumer = [*(["worker"] if is_worker else ["process_queue", "--all"]), "--each", "--app", app]
+    programs = _programs(app, application, [*consumer, "--grace", f"{grace:g}", *pool], as_json)
     supervisor = Supervisor(programs, grace, Output([program.name for program in programs], as_json))
     if not reload:
         return await supervisor.run()
@@ -41,12 +45,11 @@ async def run(app: str, grace: float, pool: list[str], reload: bool, as_json: bo
         watching.cancel()
 
 
-def _programs(app: str, application: Application, grace: float, pool: list[str], as_json: bool) -> list[Program]:
+def _programs(app: str, application: Application, consumer: list[str], as_json: bool) -> list[Program]:
     json = ["--json"] if as_json else []
     programs = []
     if application.workers:
-        words = ["-m", "postroom", "process_queue", "--all", "--each", "--app", app, "--grace", f"{grace:g}"]
-        programs.append(Program(WORKERS, python(*words, *pool, *json), reloads=True))
+        programs.append(Program(WORKERS, python("-m", "postroom", *consumer, *json), reloads=True))
     if application.outbox:  # the relay needs only the settings, so it is not reloaded
         programs.append(Program(RELAY, python("-m", "postroom", "relay", "--app", app, *json)))
     if application.live:  # nor is the live server

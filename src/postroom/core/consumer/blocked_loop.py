@@ -3,8 +3,9 @@
 from collections import Counter
 from typing import Final
 
-from .executor_process import Busy, ExecutorProcess
+from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent
+from .workload import Busy
 
 BLOCKS_LOOP: Final = "its event was running while the shared event loop was blocked"
 CHECK_INTERVAL: Final = 0.1  # seconds between a pool's checks of the executors that have events
@@ -24,8 +25,8 @@ class BlockedLoop:
     def check(self, executor: ExecutorProcess) -> list[Busy]:
         """Records whether the executor's event loop is late. Returns the running events if it has been late for
         ``MAX_BLOCKED`` in a row or for ``MAX_SHARE`` of an event's time limit, and otherwise an empty list."""
-        running = executor.busy()
-        late = bool(running) and executor.loop_lag > MAX_LATE
+        running = [busy for busy in executor.workload.busy() if busy.queue.kind.is_async]
+        late = bool(running) and executor.workload.loop_lag > MAX_LATE
         self._in_a_row = self._in_a_row + 1 if late else 0
         self._delayed = Counter({busy.event: self._delayed[busy.event] + late for busy in running})
         if self._in_a_row * CHECK_INTERVAL >= MAX_BLOCKED or any(map(self._loses_its_time, running)):

@@ -1,4 +1,4 @@
-"""Assembles, starts and stops the consumer of one ``process_queue`` command."""
+"""Assembles, starts and stops the consumer of one ``worker`` or ``process_queue`` command."""
 
 import asyncio
 import gc
@@ -16,13 +16,13 @@ from msgspec import Struct
 
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.startup import PoolFlags
-from postroom.base.settings import DEFAULT_GRACE
+from postroom.base.settings import default_grace
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.endpoint import serve
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.brokers.base import Broker
-from postroom.core.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
+from postroom.core.executor.protocol import PROTOCOL, Declared, LogFailure, QueueDeclaration, Start
 from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 
@@ -39,7 +39,6 @@ from .log import Log, name
 from .metrics import MetricsWriter
 from .other_projects import look_for_other_projects
 from .placement import Placement
-from .pool_size import shared_size
 from .schedule_publisher import Schedules
 from .status import Status
 from .systemd import Systemd
@@ -51,6 +50,7 @@ from .watchdog import Watchdog
 log = logging.getLogger("postroom")
 
 SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
+CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted workers can clean up
 UPDATED: Final = (
     "Postroom itself has been updated, so no executor can start here any more: this consumer ends with status 1, for"
     " its supervisor to start the new version"
@@ -58,9 +58,9 @@ UPDATED: Final = (
 
 
 class Options(Struct, frozen=True):
-    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown; with
-    None they get the default, or any time if their queue ``delays_shutdown``. ``kill_after`` is the seconds between
-    the soft and the hard time limit. ``each`` prints a line for every event.
+    """The options of ``worker`` or ``process_queue``. ``grace`` is the seconds that running events get at shutdown;
+    with None they get the default, or any time if their queue ``delays_shutdown``. ``kill_after`` is the seconds
+    between the soft and the hard time limit. ``each`` prints a line for every event.
     ``health`` is the address of the health endpoint. ``pool`` sizes the pool that all queues share, if there
     is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
     nothing is ready or running."""
@@ -79,7 +79,7 @@ class Options(Struct, frozen=True):
 
     @property
     def usual_grace(self) -> float:
-        return DEFAULT_GRACE if self.grace is None else self.grace
+        return default_grace(self.pool.adapts) if self.grace is None else self.grace
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -167,13 +167,14 @@ class Consumer:
         self._served = chosen(declared, options.queues)
         own_name = f"consumer {in_short([queue.name for queue in self._served])} (pid {os.getpid()})"
 
-        consumer_log, loop = Log(prints=options.each), asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
+        consumer_log = Log(options.each, options.log.as_json, self._forward_failure)
         self._log = consumer_log
         self._hooks = BurialHooks(executors, declared)
         deliveries = self._deliveries = Deliveries(
             self._broker, loop, own_name, consumer_log, self._hooks, executors, lambda: self._status.reports()
         )
-        self._pools = Placement(executors, deliveries, shared_size(options.pool), self._choose, self._serves)
+        self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
         self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(deliveries, stop.give_up)
@@ -240,6 +241,10 @@ class Consumer:
             await self._announcer.finish()
         return 1 if self._stop.failed else 0
 
+    def _forward_failure(self, queue: str, failure: LogFailure) -> None:
+        if not self._deliveries.queues[queue].declaration.policy.logs_failures:
+            self._executors.forward_failure(failure)
+
     async def _stop_when_empty(self) -> None:
         until_empty = UntilEmpty(self._broker, self._deliveries, self._schedules, self._executors.drain_outboxes)
         if problem := await until_empty.wait():
@@ -250,17 +255,17 @@ class Consumer:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
         needs a restart: another broker, or a queue that has gained or lost its order or its limits."""
         if self._executors.has_other_broker(declared):
-            raise SettingsError("the broker's URL or its secrets file has changed: start process_queue again")
+            raise SettingsError("the broker's URL or its secrets file has changed: restart the consumer")
         queues = chosen(declared, self._options.queues)
         for queue in queues:
             before = self._deliveries.queues.get(queue.name)
             if before is None:
                 continue
             if before.declaration.ordered != queue.ordered:
-                raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: start process_queue again")
+                raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: restart the consumer")
             if (before.declaration.throttle is None) != (queue.throttle is None):
                 raise DeclarationError(
-                    f"the queue {queue.name!r} has limits now, or has lost them: start process_queue again"
+                    f"the queue {queue.name!r} has limits now, or has lost them: restart the consumer"
                 )
         self._declared = declared
         return queues
@@ -279,8 +284,8 @@ class Consumer:
         self._status.release = self._declared.release
 
     async def _drain(self) -> None:
-        """Shuts the consumer down: returns unstarted events to the broker, and kills the executors that outlast the
-        grace period. Then finishes settling, writes the metrics and the history, and disconnects."""
+        """Shuts the consumer down: returns unstarted events to the broker, interrupts those that outlast the grace
+        period, and kills what is left. Then finishes settling, writes metrics and history, and disconnects."""
         running, grace = len(self._running()), self._options.usual_grace
         patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
         log.info(
@@ -290,6 +295,7 @@ class Consumer:
             else "nothing is in hand",
         )
         self._pools.stop()
+        self._executors.is_shutting_down = True
         unscheduled = asyncio.ensure_future(self._schedules.stop())
         for queue in self._deliveries.queues.values():
             self._deliveries.unsubscribe(queue)
@@ -306,6 +312,7 @@ class Consumer:
         unfinished = self._running()
         cut_off = cut_offs.still_running(self._executors)
         recording = asyncio.ensure_future(cut_offs.record(self._broker, cut_off, self._status.release))
+        await self._interrupt()
         for executor in self._executors.all:
             executor.kill()
         while self._executors.all:
@@ -324,16 +331,31 @@ class Consumer:
         else:
             log.info("stopped")
 
+    async def _interrupt(self) -> None:
+        """Interrupts the running events, and waits up to ``CLEANUP_TIMEOUT`` for their executors to exit."""
+        busy = [executor for executor in self._executors.all if executor.ready and executor.workload.events]
+        for executor in busy:
+            for event, seconds in executor.workload.cut_off().items():
+                event.cut_off_after = seconds
+        deadline = time.monotonic() + CLEANUP_TIMEOUT
+        while (busy := [executor for executor in busy if executor.status is None]) and time.monotonic() < deadline:
+            for executor in busy:
+                executor.interrupt_for_shutdown()  # it is raised only once, but a flow may have begun another step
+            await asyncio.sleep(0.05)
+
     def _is_awaited(self, executor: ExecutorProcess) -> bool:
         """Returns whether the shutdown waits for this executor without a deadline: no grace period was given, and it
         runs an event of a queue that ``delays_shutdown``."""
-        queues = (executor.queues[slot[0].delivery.queue] for slot in executor.running())
+        queues = (executor.workload.queues[slot[0].delivery.queue] for slot in executor.workload.running())
         return self._options.grace is None and any(queue.policy.delays_shutdown for queue in queues)
 
     def _running(self) -> list[str]:
         """Returns the queue and id of each running event, for the log."""
         return [
-            name(event.delivery) for executor in self._executors.all for each in executor.running() for event in each
+            name(event.delivery)
+            for executor in self._executors.all
+            for each in executor.workload.running()
+            for event in each
         ]
 
 

@@ -29,7 +29,7 @@ MAX_EVENTS: Final = 50
 def still_running(executors: Executors) -> list[CutOff]:
     """Returns a ``CutOff`` for each running event or batch: the longest-running first, and at most ``MAX_EVENTS``."""
     now, found = time.time(), []
-    for busy in (busy for executor in executors.all if executor.ready for busy in executor.busy()):
+    for busy in (busy for executor in executors.all if executor.ready for busy in executor.workload.busy()):
         message = busy.event.delivery.message
         found.append(
             CutOff(

@@ -55,6 +55,7 @@ class Deliveries:
         self.session = broker.session(loop, self, name)
         self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
+        self.yielded: set[QueueState] = set()  # left to other consumers, until this one has a thread for them
         self.connected = True
         self.turns = 0  # grows whenever events arrive, or an ordered one may run
         self._has_peers = broker.other_processes
@@ -87,11 +88,16 @@ class Deliveries:
         """Subscribes to the queue. ``executors`` is how many serve it, and ``slots`` how many of its events can run
         at a time in all of them."""
         queue.executors, queue.slots = executors, slots
+        self.yielded.discard(queue)
         self.adapt(queue)
 
     def unsubscribe(self, queue: QueueState) -> None:
         """Unsubscribes from the queue, and returns its waiting events to the broker."""
         queue.executors = 0
+        self.yielded.discard(queue)
+        self._stop_taking(queue)
+
+    def _stop_taking(self, queue: QueueState) -> None:
         queue.paused = False  # the session reports neither a pause nor its end until the next subscription
         if queue.prefetch is not None:
             queue.prefetch = None
@@ -101,7 +107,7 @@ class Deliveries:
     def adapt(self, queue: QueueState) -> None:
         """Updates the queue's prefetch at the broker, and then offers surplus events to other consumers. Does nothing
         if the queue has no executors, or if the change is too small to be worth a request."""
-        if not queue.executors:
+        if not queue.executors or queue in self.yielded:
             return
         wanted, had = queue.wanted(), queue.prefetch
         ordered = queue.order is not None
@@ -111,7 +117,7 @@ class Deliveries:
             self.session.subscribe(
                 queue.name, wanted, ordered, queue.throttling is not None, beyond=queue.urgent_beyond
             )
-            if queue.waiting and not queue.has_suspects:  # each redelivery of an event counts against it
+            if queue.waiting and not queue.suspects.are_recent:  # each redelivery of an event counts against it
                 self.share(queue)
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
@@ -130,6 +136,28 @@ class Deliveries:
             self.settlement.give_back(queue.excess(self._room(queue)))
             if recall is not None:
                 recall()
+
+    def yield_if_shared(self, queue: QueueState, is_full: Callable[[], bool]) -> None:
+        """Starts a task that stops taking the queue's events and returns the waiting ones, if another consumer takes
+        them and this one ``is_full`` by then. If no other consumer does, it takes them again, so one always stays."""
+        self.settlement.tasks.start(self._yield_if_shared(queue, is_full))
+
+    async def _yield_if_shared(self, queue: QueueState, is_full: Callable[[], bool]) -> None:
+        try:
+            shared = await self.session.shared(queue.name)
+        except BrokerError:  # the session repairs and logs its connection itself
+            return
+        if not shared:
+            self.take_again(queue)
+        elif queue.executors and is_full():
+            self.yielded.add(queue)
+            self._stop_taking(queue)
+
+    def take_again(self, queue: QueueState) -> None:
+        """Subscribes again to a queue that was left to other consumers."""
+        if queue in self.yielded:
+            self.yielded.remove(queue)
+            self.adapt(queue)
 
     def _room(self, queue: QueueState) -> int:
         """Returns how many events may wait in this process: the prefetch minus the events in executors."""
@@ -214,7 +242,11 @@ class Deliveries:
         keeps_place = queue.order_of(event) is not None
         if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
             self.settlement.crashed(event, WITH_CONSUMER)
-        elif h.marked(headers) or queue.is_suspected(event) or (keeps_place and often and h.HELD not in headers):
+        elif (
+            h.marked(headers)
+            or queue.suspects.is_remembered(event)
+            or (keeps_place and often and h.HELD not in headers)
+        ):
             queue.run_alone(event)
         elif often and not keeps_place:
             self.settlement.mark_suspect(event)
@@ -246,7 +278,7 @@ class Deliveries:
             return
         if queue.throttling is None or not queue.throttling.throttle.unique:
             queue.add(event)
-        elif (other := queue.add_unique(event)) is not None:
+        elif (other := queue.waiting.add_unique(event)) is not None:
             self.settlement.replaced(other)
         if not self._fed:
             asyncio.get_running_loop().call_soon(self._feed)
@@ -265,7 +297,7 @@ class Deliveries:
         fed, self._fed = self._fed, {}
         for queue in fed.values():
             if queue.throttling is not None:
-                for event, delay in queue.throttling.to_postpone(queue.waiting, queue.mean, queue.slots):
+                for event, delay in queue.throttling.to_postpone(queue.waiting, queue.timing.mean, queue.slots):
                     queue.remove(event)
                     self.settlement.postpone(event, delay)
         for feed in dict.fromkeys(queue.feed for queue in fed.values()):  # the queues of a pool share one

@@ -12,6 +12,7 @@ In a shared pool, each slot of a synchronous worker takes one of a limited numbe
 
 import heapq
 import math
+import time
 from collections.abc import Callable, Iterable
 from itertools import chain, count, islice
 from operator import attrgetter
@@ -30,13 +31,14 @@ Run = Callable[[ExecutorProcess, QueueState, list[InFlightEvent], int], None]
 
 class Offer(Struct, frozen=True):
     """An executor has ``room`` for so many events of a queue, which then holds ``slots`` there. The offer with the
-    highest ``merit`` is taken: one with a new slot, then with the most free threads, then with the fewest events."""
+    highest ``merit`` is taken: one with a new slot, then with the fewest slots of the queue, then with the most free
+    threads, then with the fewest events."""
 
     executor: ExecutorProcess
     room: int
     slots: int
     new_slots: int
-    merit: tuple[bool, int, int]
+    merit: tuple[bool, int, int, int]
 
 
 class Dispatcher:
@@ -55,7 +57,7 @@ class Dispatcher:
         self.queues = queues
         self.bounds: dict[str, Bounds] = {queue.name: size.bounds(queue.declaration) for queue in queues}
         self._threads = size.threads or 0
-        self._capacity = self._threads * size.processes
+        self._capacity = size.capacity
         self._members = members
         self._executors = executors
         self._run = run
@@ -91,7 +93,13 @@ class Dispatcher:
 
     def held(self, queue: QueueState) -> int:
         """Returns how many slots the queue holds in the pool."""
-        return sum([executor.slots.get(queue.name, 0) for executor in self._members])
+        return sum([executor.workload.slots.get(queue.name, 0) for executor in self._members])
+
+    def is_full_for(self, queue: QueueState) -> bool:
+        """Returns whether the queue may hold more slots, but other queues occupy all the threads that it can get."""
+        if queue.name not in self._sharing or self.held(queue) >= self.bounds[queue.name].total:
+            return False
+        return self._free_for(queue) <= 0
 
     def expected_slots(self, queues: Iterable[QueueState]) -> dict[QueueState, int]:
         """Returns how many slots each of these queues that competes for threads can expect: its held slots plus the
@@ -131,9 +139,10 @@ class Dispatcher:
         """Returns an offer for each executor that has room for events of the queue. ``most_new`` limits the slots
         that an offer adds to those that the queue holds."""
         name, bounds, sharing = queue.name, self.bounds[queue.name], queue.name in self._sharing
-        spare = min(bounds.total - self.held(queue), most_new or bounds.total)
+        surplus = self.held(queue) - bounds.total
+        spare = min(-surplus, most_new or bounds.total)
         if queue.former is not None:
-            spare -= queue.former.slots.get(name, 0)
+            spare -= queue.former.workload.slots.get(name, 0)
         able = [executor for executor in self._members if executor.able]
         if sharing:
             spare = min(spare, self._free_for(queue))
@@ -141,13 +150,15 @@ class Dispatcher:
             able = able[: bounds.executors]
         offers = []
         for executor in able:
-            held, load = executor.slots.get(name, 0), executor.load[name]
+            held, load = executor.workload.slots.get(name, 0), executor.workload.load[name]
             free = self._threads - self._busy(executor) if sharing else bounds.each
             new = max(0, min(spare, bounds.each - held, free))
-            if held or new:
-                room = min(max(queue.room(load, held + new), new), executor.allowance(queue.declaration))
+            # If the bounds have been lowered, the queue gives up slots as their events end.
+            slots = min(held + new, bounds.each, held - surplus if surplus > 0 else held + new)
+            if slots > 0:
+                room = min(max(queue.room(load, slots), new), executor.workload.allowance(queue.declaration))
                 if room > 0:
-                    offers.append(Offer(executor, room, held + new, new, (new > 0, free, -load)))
+                    offers.append(Offer(executor, room, slots, new, (new > 0, -held, free, -load)))
         return offers
 
     def _send(self, queue: QueueState, offers: list[Offer]) -> bool:
@@ -163,6 +174,7 @@ class Dispatcher:
         if queue.name in self._sharing:
             self._clock = self._time[queue.name] = max(self._time[queue.name], self._clock)
             self._turn[queue.name] = next(self._turns)
+        queue.timing.served_at = time.monotonic()
         self._run(best.executor, queue, events, best.slots)
         return True
 
@@ -172,7 +184,7 @@ class Dispatcher:
         return events, filter(self._executors.has_not_started, events)
 
     def _busy(self, executor: ExecutorProcess) -> int:
-        return sum([slots for name, slots in executor.slots.items() if name in self._sharing])
+        return sum([slots for name, slots in executor.workload.slots.items() if name in self._sharing])
 
     def _free(self) -> int:
         """Returns the number of free threads. Those of an executor that is being replaced count against the pool."""
@@ -184,6 +196,6 @@ class Dispatcher:
         queues = self._sharing
         if self._capacity == 1 or not queue.has_long_events or all(each.has_long_events for each in queues.values()):
             return self._free()
-        held = chain.from_iterable(executor.slots.items() for executor in self._members)
+        held = chain.from_iterable(executor.workload.slots.items() for executor in self._members)
         long = sum(slots for name, slots in held if name in queues and queues[name].has_long_events)
         return min(self._free(), self._capacity - 1 - long)

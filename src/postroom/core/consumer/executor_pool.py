@@ -9,13 +9,14 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from postroom.base.databases.connections import ConnectionPool
+from postroom.base.databases.connections import ConnectionPool, DatabaseKind
 from postroom.base.policy import prefetch
 from postroom.base.policy.blame import OVERDUE, how_it_ended
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
+    ConnectionCount,
     Declared,
     Done,
     Failed,
@@ -29,23 +30,26 @@ from postroom.core.executor.protocol import (
     StartFailed,
     Starting,
     Unable,
+    UsedDatabase,
     Work,
 )
 
+from .autoscaler import Autoscaler
 from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
 from .choice import in_short
 from .deliveries import Deliveries
 from .dispatcher import Dispatcher
-from .executor_process import Busy, ExecutorProcess
+from .executor_process import ExecutorProcess
 from .executors import Executors, Template
 from .in_flight import InFlightEvent, InFlightState
 from .log import name as event_name
-from .pool_size import PoolSize
+from .pool_size import Bounds, PoolSize, is_elastic
 from .quarantine import Quarantine
 from .queue_state import QueueState
 from .time_limits import TimeLimits
 from .timers import Timers
 from .worker_starts import WorkerStarts
+from .workload import Busy
 
 log = logging.getLogger("postroom")
 
@@ -68,6 +72,7 @@ class ExecutorPool:
         executors: Executors,
         template: Template,
         deliveries: Deliveries,
+        database: DatabaseKind,
     ) -> None:
         self.declarations = declarations
         self.starts = WorkerStarts(self, deliveries.queues)
@@ -86,6 +91,7 @@ class ExecutorPool:
         self._members: list[ExecutorProcess] = []
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
         self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # each waits for the exit of its key
+        self._autoscaler = Autoscaler(size, self._members, database) if size.adapts else None
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -105,8 +111,13 @@ class ExecutorPool:
         return any(executor.able for executor in self._members)
 
     @property
+    def processes(self) -> int:
+        """How many executors the pool should have now."""
+        return self._size.processes if self._autoscaler is None else self._autoscaler.processes
+
+    @property
     def _missing(self) -> bool:
-        return len(self._members) - len(self._retiring) < self._size.processes
+        return len(self._members) - len(self._retiring) < self.processes
 
     @property
     def _is_process_pool(self) -> bool:
@@ -119,7 +130,9 @@ class ExecutorPool:
     def _can_run(self, queue: QueueState) -> bool:
         """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
         able = (executor for executor in self._members if executor.able)
-        return any(executor not in self._retiring or executor.allowance(queue.declaration) > 0 for executor in able)
+        return any(
+            executor not in self._retiring or executor.workload.allowance(queue.declaration) > 0 for executor in able
+        )
 
     # Starting and stopping
 
@@ -152,8 +165,8 @@ class ExecutorPool:
     def _declared(self, executor: ExecutorProcess, declared: Declared) -> None:
         """Has a new executor serve, unless it must replace the main process or wait for its predecessor."""
         if self._executors.has_other_broker(declared):
-            log.warning("a new executor has other broker settings than this consumer: start process_queue again")
-            executor.has_same_broker = False
+            log.warning("a new executor has other broker settings than this consumer: restart the consumer")
+            executor.workload.has_same_broker = False
         if executor.process is not None and not self.stopping:
             if not executor.alone and self._executors.make_main(executor, declared, self._template):
                 log.warning("the main process had ended, so the application was imported and started again")
@@ -191,7 +204,12 @@ class ExecutorPool:
         queues = [self._deliveries.queues[declaration.name] for declaration in declarations]
         for queue, declaration in zip(queues, declarations, strict=True):
             queue.declaration = declaration
-        return Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
+        dispatcher = Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
+        for queue in queues:
+            queue.bottleneck = self._size.bottleneck(queue.declaration)
+            if self._size.adapts and is_elastic(queue.declaration):
+                dispatcher.bounds[queue.name] = Bounds(self._size.processes, 1, 1)  # until ``_resize``
+        return dispatcher
 
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
@@ -230,22 +248,30 @@ class ExecutorPool:
         match message:
             case Failed() if _misplaced(executor, message) and not self.has_chosen_pool(message.queue):
                 self._move_to_main_thread(executor, message)
-            case Failed(kind=FailureKind.FAILED) if executor.events[message.places[0]] in executor.excused:
+            case Failed(kind=FailureKind.FAILED) if (
+                executor.workload.events[message.places[0]] in executor.workload.excused
+            ):
                 self._run_again(executor, message, "another queue may have blocked its event loop")
-            case Failed(kind=FailureKind.CANCELLED) if executor.events[message.places[0]] in executor.overdue:
+            case Failed(kind=FailureKind.CANCELLED) if (
+                executor.workload.events[message.places[0]] in executor.workload.overdue
+            ):
                 self._stopped_overdue(executor, message)
             case Done() | Failed():
                 self._finished(executor, message)
             case GaveBack(places):
-                for queue in self._settlement.wait_again(executor.take(places), executor.alone):
+                for queue in self._settlement.given_back(executor.workload.take(places), executor.alone):
                     self._deliveries.share(queue)
                     queue.feed()
             case Stacks(stacks):
-                executor.noted(stacks)
+                executor.stacks.received(stacks)
             case Progressed(events):
-                executor.progressed(events)
+                executor.workload.progressed(events)
             case Logged():
                 self._log.logged(message)
+            case UsedDatabase(name) if self._autoscaler is not None:
+                self._autoscaler.used_database(self._deliveries.queues[name])
+            case ConnectionCount() if self._autoscaler is not None:
+                self._autoscaler.counted(message)
             case Declared():
                 self._declared(executor, message)
             case Starting(name):
@@ -253,6 +279,8 @@ class ExecutorPool:
             case Ready(pools):
                 if not self.starts.first.done():
                     self._compare_with(pools)
+                if self._autoscaler is not None and not executor.alone:
+                    self._autoscaler.became_ready(executor, pools)
                 self._became_ready(executor)
             case Unable(reasons) if not self.stopping:
                 self.starts.unable(executor, reasons)
@@ -265,20 +293,21 @@ class ExecutorPool:
 
     def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
         number = len(outcome.places)
-        executor.memory = max(executor.memory, outcome.memory)
-        self._settlement.settle(executor.take(outcome.places), outcome)
-        executor.done[outcome.queue] += number
+        executor.workload.memory = max(executor.workload.memory, outcome.memory)
+        self._settlement.settle(executor.workload.take(outcome.places), outcome)
+        executor.workload.done[outcome.queue] += number
         queue = self._deliveries.queues[outcome.queue]
-        queue.measured(outcome.seconds, number)
+        queue.timing.add(outcome.seconds, number)
         self._dispatcher.ran(queue, outcome.seconds)
+        if self._autoscaler is not None:
+            self._autoscaler.finished(queue, outcome)
         self._deliveries.adapt(queue)
         self._feed_elsewhere([queue])
         self._recycle_if_due(executor, queue)
 
     def _stopped_overdue(self, executor: ExecutorProcess, failed: Failed) -> None:
         """Treats an event that was stopped after its hard limit as if its executor had been killed for it."""
-        (event,) = executor.take(failed.places)
-        executor.overdue.remove(event)
+        (event,) = executor.workload.take(failed.places)
         self._settlement.interrupted(event, OVERDUE, failed.seconds)
         if event.state is not InFlightState.SETTLED:
             self._settlement.wait_again([event])
@@ -286,9 +315,10 @@ class ExecutorPool:
 
     def _compare_with(self, pools: list[ConnectionPool]) -> None:
         """Warns about each pool of database connections that is too small for the events that one executor runs at
-        once."""
+        once. A queue that adapts stays within such a pool by itself."""
+        fixed = [queue for queue in self.declarations if not (self._size.adapts and is_elastic(queue))]
         for pool in pools:
-            at_once = self._size.at_once(self.declarations, pool.for_plain, pool.for_async)
+            at_once = self._size.at_once(fixed, pool.for_plain, pool.for_async)
             if at_once > pool.enough_for:
                 text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
                 log.warning(text, at_once, in_short(self.names), pool.shortage)
@@ -298,6 +328,7 @@ class ExecutorPool:
         executor.ready = True
         self._failures, self._start_failed = 0, False
         self._log.executor_started(self.names)
+        self._executors.forward_unlogged()
         if executor.alone:
             return
         self._retiring = dict.fromkeys(self._retiring, True)
@@ -314,7 +345,8 @@ class ExecutorPool:
         if leaving := dict(list(reasons.items())[: len(self.declarations) - 1]):
             self.give_away(leaving)
         if len(leaving) < len(reasons):
-            self._size = PoolSize(self.declarations[0].processes or 1)
+            self._size = PoolSize(self.declarations[0].processes or 1, only_jobs=self._size.only_jobs)
+            self._autoscaler = None
             for executor in self._members:
                 executor.end()
             if self.serving:
@@ -330,7 +362,7 @@ class ExecutorPool:
         self._split(given, reasons)
         for executor in self._all_executors():
             for name in reasons:
-                if executor.load.get(name):
+                if executor.workload.load.get(name):
                     executor.send(Recall(name))
 
     def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
@@ -345,7 +377,7 @@ class ExecutorPool:
         self._run_again(executor, failed, "it did not have the main thread")
 
     def _run_again(self, executor: ExecutorProcess, failed: Failed, why: str) -> None:
-        events = executor.take(failed.places)
+        events = executor.workload.take(failed.places)
         for event in events:
             text = "%s runs again, and no attempt is counted, because %s: %s"
             log.warning(text, event_name(event.delivery), why, failed.error)
@@ -357,9 +389,12 @@ class ExecutorPool:
         loop was blocked. The running events go on. If they are of several queues, their failures count as no
         attempt."""
         names = sorted({busy.queue.name for busy in running})
+        workload = executor.workload
         if len(names) > 1:
-            executor.excused.update(event for slot in executor.running() for event in slot)
-        if not executor.able or not self.serving or len(self.declarations) == 1:
+            workload.excused.update(
+                event for slot in workload.running() for event in slot if workload.is_async(event)
+            )
+        if not executor.able or not self.serving or sum(queue.kind.is_async for queue in self.declarations) <= 1:
             return
         log.warning(
             "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
@@ -382,7 +417,12 @@ class ExecutorPool:
         if not self.serving:
             return
         self._dispatcher.feed()
-        if self._quarantine.executor is not None or [queue for queue in self._dispatcher.queues if queue.alone]:
+        for queue in self._dispatcher.queues if self._deliveries.yielded else ():
+            if queue in self._deliveries.yielded and not self._dispatcher.is_full_for(queue):
+                self._deliveries.take_again(queue)
+        if self._quarantine.executor is not None or [
+            queue for queue in self._dispatcher.queues if queue.suspects.groups
+        ]:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
@@ -396,7 +436,7 @@ class ExecutorPool:
         """Sends events to the executor, which then runs ``slots`` of the queue's events at a time. If the queue
         ``records_starts``, the broker records them first. Also schedules the checks of time limits, and recycles the
         executor if that is due."""
-        work = executor.assign(queue.name, events, slots)
+        work = executor.workload.assign(queue.name, events, slots)
         if not queue.declaration.policy.records_starts:
             executor.send(work)
         else:
@@ -412,7 +452,7 @@ class ExecutorPool:
         fails or the executor is stopping, the events wait again."""
         queue, began = self._deliveries.queues[work.queue], time.monotonic()
         noted = executor.status is None and await self._settlement.note_starts(events)
-        queue.note_seconds += (time.monotonic() - began - queue.note_seconds) / 10
+        queue.timing.note_seconds += (time.monotonic() - began - queue.timing.note_seconds) / 10
         if executor.status is not None:  # its events have been taken back
             return
         if noted and not executor.stopping:
@@ -423,21 +463,48 @@ class ExecutorPool:
 
     def _check_executors(self) -> None:
         if self.serving:
+            if self._autoscaler is not None:
+                self._resize(self._autoscaler)
             self._rebalance()
         self._end_replaced()
         for executor in self._all_executors():
-            if executor.ready and executor.events:
+            if executor.ready and executor.workload.events:
                 self._timers.at("check", CHECK_INTERVAL, self._check_executors)
                 if self._shares_loop(executor) and (running := self._loops[executor].check(executor)):
                     self._leave_blocked_loop(executor, running)
                 self._limits.enforce(executor)
-                if executor.stopping and self._size.threads and not executor.alone and executor not in self._retiring:
-                    self._retire(executor)  # the pool's other threads need not wait for its end
+                if executor.stopping and not (executor.killed or executor.alone or executor in self._retiring):
+                    self._retire(executor)  # the pool's other events need not wait for its end
 
     def _shares_loop(self, executor: ExecutorProcess) -> bool:
-        """Returns whether this is the executor of the small async queues. A pool with a size is never split."""
-        shared = executor.shared and not executor.alone and self._size.threads is None
-        return shared and self.declarations[0].kind.is_async
+        """Returns whether this executor has async queues that Postroom has put together. A pool whose size the
+        command has given is never split."""
+        shared = executor.shared and not executor.alone and (self._size.threads is None or self._size.adapts)
+        return shared and any(queue.kind.is_async for queue in self.declarations)
+
+    def _resize(self, autoscaler: Autoscaler) -> None:
+        """Gives the queues and the pool the sizes that the autoscaler chooses."""
+        processes = autoscaler.processes
+        sizes = autoscaler.resize(self.served)
+        for queue in self.served:
+            if (size := sizes.get(queue.name)) is None:
+                continue
+            queue.bottleneck = size.bottleneck
+            ceiling = self._size.bounds(queue.declaration)
+            bounds = Bounds(ceiling.executors, min(size.each, ceiling.each), size.total)
+            if bounds != self._dispatcher.bounds[queue.name]:
+                self._dispatcher.bounds[queue.name], queue.slots = bounds, bounds.total
+                self._deliveries.adapt(queue)
+        if autoscaler.processes > processes:
+            self.start()
+        serving = [executor for executor in self._members if executor.able and executor not in self._retiring]
+        idle = [executor for executor in reversed(serving) if not executor.workload.events]
+        for executor in idle[: max(0, len(serving) - autoscaler.processes)]:
+            self._retiring[executor] = True  # it needs no successor
+            executor.end()
+        self.feed()
+        if not autoscaler.is_at_rest or len(serving) > 1:
+            self._timers.at("check", CHECK_INTERVAL, self._check_executors)
 
     def _rebalance(self) -> None:
         """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
@@ -447,12 +514,14 @@ class ExecutorPool:
             self._deliveries.adapt(queue)
         running: dict[str, dict[ExecutorProcess, list[float]]] = {}
         for executor in self._members:
-            for each in executor.busy() if executor.ready else ():
+            for each in executor.workload.busy() if executor.ready else ():
                 running.setdefault(each.queue.name, {}).setdefault(executor, []).append(each.seconds)
         for queue in busy:
             if not queue.is_batch:
                 self._recall_if_slow(queue, running.get(queue.name, {}))
                 self._share_if_stalled(queue, running.get(queue.name, {}))
+        for queue in self.served:
+            self._yield_if_full(queue)
 
     def _recall_if_slow(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
         """Recalls the events that were sent ahead to an executor if they would wait there for over
@@ -460,12 +529,12 @@ class ExecutorPool:
         times so far of the queue's running events."""
         total = self._dispatcher.bounds[queue.name].total
         for executor, seconds in running.items():
-            slots = executor.slots[queue.name]
-            ahead = executor.load[queue.name] - slots
+            slots = executor.workload.slots[queue.name]
+            ahead = executor.workload.load[queue.name] - slots
             if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
-                mean = max(queue.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
+                mean = max(queue.timing.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
                 if mean * -(-ahead // slots) > MAX_WAIT_AHEAD:
-                    queue.mean = mean  # so that they are not sent ahead again
+                    queue.timing.mean = mean  # so that they are not sent ahead again
                     executor.send(Recall(queue.name))
 
     def _share_if_stalled(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
@@ -473,16 +542,31 @@ class ExecutorPool:
         everywhere = [each for seconds in running.values() for each in seconds]
         stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
         if stalled < prefetch.HELD_SECONDS:
-            queue.stall = prefetch.HELD_SECONDS
-        elif stalled > queue.stall:
-            queue.stall = stalled + prefetch.HELD_SECONDS
-            queue.mean = max(queue.mean or 0.0, stalled)
+            queue.timing.stall = prefetch.HELD_SECONDS
+        elif stalled > queue.timing.stall:
+            queue.timing.stall = stalled + prefetch.HELD_SECONDS
+            queue.timing.mean = max(queue.timing.mean or 0.0, stalled)
             self._deliveries.adapt(queue)
             self._deliveries.share(queue, partial(self._recall, queue))
 
+    def _yield_if_full(self, queue: QueueState) -> None:
+        """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
+        queue with keys stays while one of its events runs, because no other consumer could take over that key."""
+        is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
+        if is_waiting and (queue.order is not None or queue.throttling is not None):
+            is_waiting = not self._dispatcher.held(queue)
+        now = time.monotonic()
+        if not is_waiting and queue not in self._deliveries.yielded:
+            queue.timing.served_at = now
+        elif now - queue.timing.served_at > prefetch.HELD_SECONDS:
+            queue.timing.served_at = now  # so the broker is asked once a second
+            self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
+
     def _recall(self, queue: QueueState) -> None:
         for executor in self._members:
-            if executor.ready and executor.load.get(queue.name, 0) > executor.slots.get(queue.name, 0):
+            if executor.ready and executor.workload.load.get(queue.name, 0) > executor.workload.slots.get(
+                queue.name, 0
+            ):
                 executor.send(Recall(queue.name))
 
     # Recycling and deaths
@@ -493,11 +577,11 @@ class ExecutorPool:
         if self.stopping or executor in self._retiring:
             self._end_replaced()
             return
-        spent = executor.is_spent(queue.declaration)
+        spent = executor.workload.is_spent(queue.declaration)
         if executor.alone:
-            if spent and not executor.events:
+            if spent and not executor.workload.events:
                 executor.end()
-        elif spent or (executor.memory and any(map(executor.is_over_memory, self.declarations))):
+        elif spent or (executor.workload.memory and any(map(executor.workload.is_over_memory, self.declarations))):
             self._retire(executor)
 
     def _retire(self, executor: ExecutorProcess) -> None:
@@ -508,14 +592,18 @@ class ExecutorPool:
         """Ends each retiring executor whose successor is ready, unless it has yet to start an event of a queue with
         ``recycle_events``."""
         for executor, replaced in self._retiring.items():
-            if replaced and not executor.stopping and not executor.has_unstarted_counted():
+            if replaced and not executor.stopping and not executor.workload.has_unstarted_counted():
                 executor.end()
 
     def _died(self, executor: ExecutorProcess, status: int) -> None:
-        how = OVERDUE if executor.overdue else how_it_ended(status)
-        idle = executor.able and not executor.done and not executor.running()
-        had = dict.fromkeys(self._deliveries.queues[event.delivery.queue] for event in executor.events.values())
-        for event in executor.take_finished():
+        how = OVERDUE if executor.workload.overdue else how_it_ended(status)
+        idle = executor.able and not executor.workload.done and not executor.workload.running()
+        had = dict.fromkeys(
+            self._deliveries.queues[event.delivery.queue] for event in executor.workload.events.values()
+        )
+        if self._autoscaler is not None:
+            self._autoscaler.died(executor)
+        for event in executor.workload.take_finished():
             self._settlement.consumed([event], None)
         if not executor.alone:
             self._members.remove(executor)
@@ -543,7 +631,7 @@ class ExecutorPool:
                 for queue in self.served:
                     if not self._can_run(queue):
                         self._deliveries.unsubscribe(queue)
-        elif not executor.stopping or (not executor.killed and (executor.status or executor.running())):
+        elif not executor.stopping or (not executor.killed and (executor.status or executor.workload.running())):
             self._log.executor_died(self.names, how, executor.alone)
             # If it died idle, no event caused that, and the next executor may die too. So back off.
             self._failures += idle

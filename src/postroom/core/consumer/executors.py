@@ -9,6 +9,7 @@ import asyncio
 import logging
 import os
 import signal
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -18,7 +19,7 @@ from postroom.base.policy.blame import how_it_ended
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
 from postroom.base.url import without_login
 from postroom.brokers.questions import Cancelling
-from postroom.core.executor.protocol import Declared, Recall, Start, StartFailed
+from postroom.core.executor.protocol import Declared, LogFailure, Recall, Start, StartFailed
 from postroom.errors import DeclarationError
 
 from .executor_process import ExecutorProcess
@@ -27,6 +28,7 @@ from .in_flight import InFlightEvent
 log = logging.getLogger("postroom")
 
 FORK_TIMEOUT: Final = 20.0  # seconds after which a template that has not forked is killed
+MAX_UNLOGGED: Final = 1000  # failures that wait for an executor to pass them to the application's log
 
 
 class Updated(DeclarationError):
@@ -74,6 +76,8 @@ class Executors:
         self.on_update = on_update
         self.template = Template()
         """The template of the code that is being served."""
+        self.is_shutting_down = False
+        self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
         self._first_declared: Declared | None = None
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
@@ -188,7 +192,7 @@ class Executors:
         """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
         because it has not started, or because ``how`` allows stopping a running event."""
         for executor in self.all:
-            if executor.hold_back(event):
+            if executor.workload.hold_back(event):
                 if not executor.alone:
                     executor.send(Recall(event.delivery.queue))
                 return True
@@ -196,15 +200,32 @@ class Executors:
 
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether an executor holds the event and has not started it."""
-        return any(executor.has_not_started(event) for executor in self.all)
+        return any(executor.workload.has_not_started(event) for executor in self.all)
 
     def events(self, queue: str) -> list[InFlightEvent]:
         """Returns the events of the queue that the executors hold."""
-        return [event for executor in self.all for event in executor.events.values() if event.delivery.queue == queue]
+        return [
+            event
+            for executor in self.all
+            for event in executor.workload.events.values()
+            if event.delivery.queue == queue
+        ]
 
     def load(self, queue: str) -> int:
         """Returns how many events of the queue the executors hold."""
-        return sum(executor.load.get(queue, 0) for executor in self._processes)
+        return sum(executor.workload.load.get(queue, 0) for executor in self._processes)
+
+    def forward_failure(self, failure: LogFailure) -> None:
+        """Has an executor pass a failure to the application's log handlers, as soon as one is ready."""
+        self._unlogged.append(failure)
+        self.forward_unlogged()
+
+    def forward_unlogged(self) -> None:
+        """Sends the waiting failures to an executor. One that is stopping gets them only during a shutdown."""
+        ready = [executor for executor in self.all if executor.ready and not executor.killed]
+        able = [executor for executor in ready if not executor.stopping or self.is_shutting_down]
+        while able and self._unlogged:
+            able[0].send(self._unlogged.popleft())
 
     async def drain_outboxes(self, queues: list[str]) -> str:
         """Has an executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""

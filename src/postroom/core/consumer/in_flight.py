@@ -71,6 +71,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     progress: Progress | None = None
     noted: bool = False  # the broker may have recorded its start
     void: bool = False  # its run began before the database was rewound, so the outcome does not count
+    cut_off_after: float | None = None  # its run time when a shutdown interrupted it
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
 
 

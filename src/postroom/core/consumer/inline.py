@@ -28,6 +28,7 @@ from postroom.core.executor.protocol import (
     Logged,
     QueueDeclaration,
     Scoreboard,
+    UsedDatabase,
     new_scoreboard_file,
 )
 from postroom.core.executor.report import OutcomeReport
@@ -72,7 +73,7 @@ class InlineConsumer:
         self._lifespans = Lifespans()
         self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
         self._slot = Slot(self._scoreboard)
-        self._messages: list[Done | Failed | Logged] = []  # what an executor would send
+        self._messages: list[Done | Failed | Logged | UsedDatabase] = []  # what an executor would send
         self._errors: dict[int, BaseException] = {}  # what workers have raised, by the place of the event
         self.outcomes: list[InlineOutcome] = []
         self._calls: deque[Job] = deque()  # pending calls of on_buried hooks
@@ -144,8 +145,8 @@ class InlineConsumer:
 
     def take(self, queue: QueueState) -> list[InFlightEvent]:
         """Removes and returns the queue's next event or batch, or an empty list if none may start now."""
-        if queue.alone:
-            return queue.alone.popleft()
+        if queue.suspects.groups:
+            return queue.suspects.groups.popleft()
         events, due = queue.next(1, lambda _: ((), ())) if queue.waiting else ([], None)
         if due is not None:
             self._loop.call_later(max(0.001, due), self._changed.set)
@@ -235,7 +236,7 @@ class InlineConsumer:
         for outcome in self._messages:
             if isinstance(outcome, Logged):
                 self._loop.call_soon_threadsafe(self._log.logged, outcome)
-                continue
-            error = self._errors.pop(outcome.places[0], None)
-            self.outcomes.append(([events[place - 1] for place in outcome.places], outcome, error))
+            elif not isinstance(outcome, UsedDatabase):
+                error = self._errors.pop(outcome.places[0], None)
+                self.outcomes.append(([events[place - 1] for place in outcome.places], outcome, error))
         self._messages.clear()

@@ -5,7 +5,7 @@ import logging
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -15,12 +15,12 @@ from postroom.base.policy.failures import places
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import Ack, Bury, Verdict
 from postroom.base.settings import HISTORY_OFF
-from postroom.base.text.printable import safe
+from postroom.base.text.printable import json_line, safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
-from postroom.core.executor.protocol import Declared, Logged, QueueDeclaration
+from postroom.core.executor.protocol import Declared, LogFailure, Logged, QueueDeclaration
 from postroom.core.history.recorder import Kept, Recorder
 from postroom.core.history.store import HistoryStore
 
@@ -36,9 +36,18 @@ FLUSH_TIMEOUT: Final = 2.0  # seconds for which a shutdown waits for the history
 class Log:
     """Logs what happens to events and executors, counts it in ``metrics`` and records it, so that all agree.
     ``prints`` also writes a line to stdout for every consumed event. In all methods, ``seconds`` is the duration of
-    one attempt, or None if that is unknown."""
+    one attempt, or None if that is unknown.
 
-    def __init__(self, prints: bool = False) -> None:
+    ``forward`` receives each failed attempt and dead letter, with its queue, for the application's log."""
+
+    def __init__(
+        self,
+        prints: bool = False,
+        as_json: bool = False,
+        forward: Callable[[str, LogFailure], None] = lambda queue, failure: None,
+    ) -> None:
+        self._forward = forward
+        self._as_json = as_json
         self.metrics = Metrics()
         self._writes_consumed = prints or _log.isEnabledFor(logging.DEBUG)
         self._prints = prints
@@ -78,8 +87,14 @@ class Log:
         if self._prints:
             # The events are done even if printing fails: the terminal or pipe may be closed, or the disk full.
             with suppress(OSError):
-                sys.stdout.write("".join(f"{safe(name(event))} ok{took}\n" for event in events))
+                sys.stdout.write("".join(f"{self._success_line(event, took)}\n" for event in events))
                 sys.stdout.flush()
+
+    def _success_line(self, event: Delivery, took: str) -> str:
+        if not self._as_json:
+            return f"{safe(name(event))} ok{took}"
+        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(event)} ok{took}"}
+        return json_line(fields | {"queue": event.queue, "event": event.message.id})
 
     def steps(self, event: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
         """Takes the report of an attempt whose outcome is logged next. Each caught failure is logged, counted and
@@ -90,8 +105,8 @@ class Log:
             is_outcome = is_done and failure is report.caught[-1]
             self._annotate(event, structs.replace(report if is_outcome else StepReport(), step=failure.step))
             self._not_consumed(event, seconds if is_outcome else None, "failed", failure.error, failure.traceback)
-            text, new = "step %s was given up: %s", self._new(event, failure.traceback)
-            self._write(logging.WARNING, event, text, failure.step, failure.error, traceback=new, step=failure.step)
+            text, values = "step %s was given up: %s", (failure.step, failure.error)
+            self._write_failure(logging.WARNING, event, text, values, failure.traceback, step=failure.step)
         if not (is_done and report.caught):
             self._annotate(event, report)
 
@@ -111,18 +126,18 @@ class Log:
         ``error`` replaces the reason for a burial in the history."""
         if isinstance(verdict, Ack):
             return
-        headers, new = verdict.headers, self._new(event, traceback)
+        headers = verdict.headers
         if isinstance(verdict, Bury):
             reason = h.text(headers, h.REASON).rstrip(".")
             self._not_consumed(event, seconds, "buried", error or reason, traceback)
             text = "is a dead letter: %s; see: postroom dead show %s"
-            self._write(logging.ERROR, event, text, reason, f"{event.queue} {event.message.id}", traceback=new)
+            self._write_failure(logging.ERROR, event, text, (reason, f"{event.queue} {event.message.id}"), traceback)
             return
         attempt, delay, error = h.number(headers, h.ATTEMPTS), verdict.delay, h.text(headers, h.LAST_ERROR)
         self._not_consumed(event, seconds, "failed", error, traceback)
         text = "attempt %d failed, next in %.1f s: %s"
-        fields = {"attempt": attempt, "next_try": delay}
-        self._write(logging.WARNING, event, text, attempt, delay, error, traceback=new, **fields)
+        values = attempt, delay, error
+        self._write_failure(logging.WARNING, event, text, values, traceback, attempt=attempt, next_try=delay)
 
     def request_failed(self, event: Delivery, error: str, traceback: str, seconds: float) -> None:
         """Counts and records a failed request as dropped. Logs it only if its traceback is new, because the
@@ -177,10 +192,11 @@ class Log:
         """Logs that a request was answered with an error. ``error`` is the name of the exception."""
         self._write(logging.INFO, event, "is answered with %s", error)
 
-    def runs_long(self, event: Delivery, seconds: float, limit: float, executor: int) -> None:
-        """Warns that the event has used half of its time limit."""
-        text = "has run for %.1f s of its %g s: the stacks of executor %d follow"
-        self._write(logging.WARNING, event, text, seconds, limit, executor)
+    def runs_long(self, event: Delivery, seconds: float, limit: float, stack: str) -> None:
+        """Warns that the event has used half of its time limit, and shows where its worker is."""
+        self._write(
+            logging.WARNING, event, "has run for %.1f s of its %g s", seconds, limit, traceback=stack.rstrip()
+        )
 
     def _not_consumed(
         self, event: Delivery, seconds: float | None, outcome: str, error: str, traceback: str = ""
@@ -188,6 +204,14 @@ class Log:
         self.metrics.not_consumed(event, outcome)
         if self._history is not None:
             self._history.record([event], seconds, outcome, error, traceback)
+
+    def _write_failure(
+        self, level: int, event: Delivery, text: str, values: tuple[object, ...], traceback: str, **fields: object
+    ) -> None:
+        """Logs a failure, with its traceback only if that is new, and forwards it with its traceback."""
+        self._write(level, event, text, *values, traceback=self._new(event, traceback), **fields)
+        fields |= {"queue": event.queue, "event": event.message.id}
+        self._forward(event.queue, LogFailure(level, f"{name(event)} {text % values}", traceback.rstrip(), fields))
 
     def _write(
         self, level: int, event: Delivery, text: str, *values: object, traceback: str = "", **fields: object

@@ -1,14 +1,13 @@
 """Measures the memory of a consumer's executors."""
 
 import asyncio
-import mmap
 import time
 from collections import Counter
-from pathlib import Path
 from typing import Final
 
 from postroom.base.policy.memory_leaks import INTERVAL, MemoryTrend
 from postroom.base.policy.report import ExecutorReport
+from postroom.base.system.process_usage import resident
 
 from .executor_process import ExecutorProcess
 from .executors import Executors
@@ -30,18 +29,18 @@ class _Watched:
 
     def sample(self) -> None:
         executor = self._executor
-        before, self._sampled = self._sampled, executor.done.total()
-        self._size, self._done = _resident(executor.pid) or 0, executor.done.copy()
-        if before != self._sampled or all(busy.seconds < LONG_EVENT for busy in executor.busy()):
+        before, self._sampled = self._sampled, executor.workload.done.total()
+        self._size, self._done = resident(executor.pid) or 0, executor.workload.done.copy()
+        if before != self._sampled or all(busy.seconds < LONG_EVENT for busy in executor.workload.busy()):
             self.trend.add(time.monotonic(), self._size)
             self.suspects = self.trend.suspects() if self.trend.growth else []
 
     def glimpse(self) -> None:
         executor = self._executor
-        size = _resident(executor.pid) or self._size
-        active = executor.done - self._done + Counter(busy.queue.name for busy in executor.busy())
+        size = resident(executor.pid) or self._size
+        active = executor.workload.done - self._done + Counter(busy.queue.name for busy in executor.workload.busy())
         self.trend.glimpse(size - self._size, active)
-        self._size, self._done = size, executor.done.copy()
+        self._size, self._done = size, executor.workload.done.copy()
 
 
 class ExecutorMemory:
@@ -70,17 +69,11 @@ class ExecutorMemory:
         found: dict[str, list[ExecutorReport]] = {}
         for executor in self._executors.all:
             watched = self._watched.get(executor) or _Watched(executor)
-            recycled = any(queue.recycle_memory or queue.recycle_events for queue in executor.queues.values())
+            recycled = any(
+                queue.recycle_memory or queue.recycle_events for queue in executor.workload.queues.values()
+            )
             growth, up = 0.0 if recycled else watched.trend.growth, max(0.0, now - watched.began)
-            report = ExecutorReport(executor.pid, up, _resident(executor.pid), growth, watched.suspects)
-            for queue in executor.queues:
+            report = ExecutorReport(executor.pid, up, resident(executor.pid), growth, watched.suspects)
+            for queue in executor.workload.queues:
                 found.setdefault(queue, []).append(report)
         return found
-
-
-def _resident(pid: int) -> int | None:
-    """Returns the resident size of a process in bytes, or None if it has ended or the system has no ``/proc``."""
-    try:
-        return int(Path(f"/proc/{pid}/statm").read_bytes().split()[1]) * mmap.PAGESIZE
-    except OSError:
-        return None

@@ -39,7 +39,7 @@ class MissedTicks:
         for event in [each for each in queue.waiting if self._is_replaced(each, queue)]:
             queue.remove(event)
             self._settlement.missed(event)
-        return queue.paused or not queue.executors or bool(queue.waiting) or self._load(name) >= queue.slots
+        return queue.paused or queue.prefetch is None or bool(queue.waiting) or self._load(name) >= queue.slots
 
     def _is_replaced(self, event: InFlightEvent, queue: QueueState) -> bool:
         """Returns whether the event is an unstarted tick that a later time of its schedule has replaced. A

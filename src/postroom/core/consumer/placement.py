@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 
 from postroom.base.policy.main_thread import wants_main_thread
+from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 from postroom.errors import DeclarationError, PostroomError
@@ -15,15 +16,17 @@ from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
 from .executor_process import ExecutorProcess
 from .executors import Executors, Template, Updated
-from .pool_size import PoolSize, cores
+from .pool_size import PoolSize, is_elastic, shared_size
 
 log = logging.getLogger("postroom")
 
+PROCESS_POOL, SHARED, SHARED_ASYNC, OWN = range(4)
+"""The kinds of pools, in the order in which they start."""
+
 
 class Placement:
-    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, the small plain queues
-    share one pool, the small async ones another, and those with ``process_pool`` a third. Each other queue gets its
-    own, as does one whose worker needs the main thread or may have blocked a shared event loop.
+    """Decides which queues share a pool, according to the command's ``flags``: see ``_pool_key``. A queue whose
+    worker needs the main thread, or may have blocked a shared event loop, later gets a pool of its own.
 
     ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
     the queues whenever new pools take over."""
@@ -32,14 +35,15 @@ class Placement:
         self,
         executors: Executors,
         deliveries: Deliveries,
-        size: PoolSize | None,
+        flags: PoolFlags,
         choose: Callable[[Declared], list[QueueDeclaration]],
         served: Callable[[list[QueueDeclaration]], None],
     ) -> None:
         self._serving: list[ExecutorPool] = []
         self._executors = executors
         self._deliveries = deliveries
-        self._size = size
+        self._flags = flags
+        self._shared_size = shared_size(flags)
         self._choose = choose
         self._served = served
         self._reloading: asyncio.Task[None] | None = None
@@ -67,7 +71,7 @@ class Placement:
         pools: list[ExecutorPool] = []
 
         def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
-            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries)
+            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries, declared.database)
             pools.append(apart)
             if pools is self._serving:
                 apart.serve()
@@ -78,26 +82,25 @@ class Placement:
             whose worker needs the main thread, or may have blocked the event loop, gets its own pool."""
             blocking = [queue for queue in unable if reasons[queue.name] == BLOCKS_LOOP]
             for queue in blocking:
-                add([queue], PoolSize(1)).start()
+                add([queue], self._own_size(queue)).start()
             misplaced = [queue for queue in unable if wants_main_thread(reasons[queue.name])]
             for queue in misplaced:
                 log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
                 self._need_main_thread.add(queue.name)
-                add([queue], PoolSize(queue.processes or 1)).start()
+                add([queue], self._own_size(queue)).start()
             if others := [queue for queue in unable if queue not in misplaced + blocking]:
-                apart = add(others, PoolSize(1) if self._size is None else self._size.fitted(others))
+                apart = add(others, self._size_of(others))
                 apart.starts.failed({queue.name: reasons[queue.name] for queue in others})
                 apart.start()
 
-        groups = self._groups(queues)
-        for group, size in groups:
+        for group, size in self._groups(queues):
             add(group, size)
         # A single executor is not worth the memory of a template, until it has to be replaced.
         recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
         template.has_main = declared.startup.main_process is not None
         is_parent = self._executors.make_main(first, declared, template)
         runs_hooks = declared.startup.announces or template.has_main  # a new import would repeat the startup
-        if recycles or runs_hooks or sum(size.processes for _, size in groups) > 1:
+        if recycles or runs_hooks or sum(pool.processes for pool in pools) > 1:
             self._executors.make_template(first, declared, template)
         pools[0].start(None if is_parent else first)
         for pool in pools[1:]:
@@ -106,25 +109,43 @@ class Placement:
 
     def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
         """Returns the queues and the size of each pool."""
-        size, shared, groups = self._size, [], []
-        threads = max((queue.policy.pool_threads or 0 for queue in queues), default=0)
-        if size is not None and threads:
-            size = PoolSize(1, threads)
-        if size is None and (pooled := [queue for queue in queues if queue.policy.process_pool]):
-            processes = max(queue.policy.pool_size or cores() for queue in pooled)
-            groups.append((pooled, PoolSize(1, threads) if threads else PoolSize(processes, 1)))
-            queues = [queue for queue in queues if not queue.policy.process_pool]
+        groups: dict[tuple[int, str], list[QueueDeclaration]] = {}
         for queue in queues:
-            fits = _is_small(queue) if size is None else not queue.dedicated or len(queues) == 1
-            if fits and queue.name not in self._need_main_thread:
-                shared.append(queue)
-            else:
-                groups.append(([queue], PoolSize(queue.processes or 1)))
-        if size is not None:
-            return [(shared, size.fitted(shared)), *groups] if shared else groups
+            groups.setdefault(self._pool_key(queue, is_only=len(queues) == 1), []).append(queue)
+        # The first pool adopts the first executor.
+        ordered = sorted(groups.items(), key=lambda item: item[0][0])
+        return [
+            (group, self._own_size(group[0]) if rank == OWN else self._size_of(group)) for (rank, _), group in ordered
+        ]
+
+    def _pool_key(self, queue: QueueDeclaration, is_only: bool) -> tuple[int, str]:
+        """Returns a key that is equal for the queues of one pool. ``is_only``: the consumer has no other queue."""
+        if queue.policy.process_pool and self._shared_size is None:
+            return PROCESS_POOL, ""
+        if queue.name in self._need_main_thread:
+            return OWN, queue.name
+        if self._shared_size is not None or self._flags.adapts:
+            return (OWN, queue.name) if queue.dedicated and not is_only else (SHARED, "")
+        if not _is_small(queue):
+            return OWN, queue.name
         # They are kept apart so that a plain worker that computes, hangs or crashes does not hold up the event loop.
-        kinds = ([queue for queue in shared if queue.kind.is_async == is_async] for is_async in (False, True))
-        return [*((group, PoolSize(1)) for group in kinds if group), *groups]
+        return (SHARED_ASYNC if queue.kind.is_async else SHARED), ""
+
+    def _size_of(self, queues: list[QueueDeclaration]) -> PoolSize:
+        """Returns the size of a pool that these queues share."""
+        if threads := max(queue.policy.pool_threads or 0 for queue in queues):
+            return PoolSize(1, threads, only_jobs=self._flags.adapts)
+        if self._shared_size is not None:
+            return self._shared_size.fitted(queues)
+        if all(queue.policy.process_pool for queue in queues):
+            return PoolSize(max(queue.policy.pool_size or self._flags.cores for queue in queues), 1)
+        return PoolSize.adapting(queues, self._flags.cores) if self._flags.adapts else PoolSize(1)
+
+    def _own_size(self, queue: QueueDeclaration) -> PoolSize:
+        """Returns the size of a pool that has only this queue."""
+        if self._flags.adapts and is_elastic(queue) and queue.name not in self._need_main_thread:
+            return PoolSize.adapting([queue], self._flags.cores)
+        return PoolSize(queue.processes or 1, only_jobs=self._flags.adapts)
 
     def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
         """Makes the ``fresh`` pools serve their queues, and ``template`` the one to fork from. The old executors

@@ -3,7 +3,7 @@
 An event becomes such a *suspect* in two ways:
 
 - Several events were running when an executor died. Each of them, or each half of a batch, runs again alone: see
-  ``QueueState.alone``.
+  ``Suspects.groups``.
 - The event was redelivered twice because its consumer died, or it has killed an executor before. Then a header
   *marks* it.
 
@@ -66,23 +66,27 @@ class Quarantine:
         requeues the rest locally. Returns the queues to feed. ``how`` completes the sentence "its executor …"."""
         if executor.alone:
             self.executor = None
-        running = executor.running()
-        seconds = {busy.event: busy.seconds for busy in executor.busy()}
+        running = executor.workload.running()
+        seconds = {busy.event: busy.seconds for busy in executor.workload.busy()}
         is_cut_off = executor.was_cut_off
         # Where starts are recorded, the worker decides itself whether an event that has started runs again.
-        lost = [slot[0] for slot in running if executor.queues[slot[0].delivery.queue].policy.records_starts]
+        lost = [slot[0] for slot in running if executor.workload.queues[slot[0].delivery.queue].policy.records_starts]
         for event in lost:
-            innocent = event not in executor.overdue and (executor.killed or executor.overdue)
+            innocent = event not in executor.workload.overdue and (executor.killed or executor.workload.overdue)
             self._settlement.interrupted(
                 event, BY_CONSUMER if innocent else how, seconds.get(event), CUT_OFF if is_cut_off else ""
             )
         started = [slot for slot in running if slot[0] not in lost]
         if started:
             self.open()  # the events that were running will run again, alone
-        on_loop = {event: event.delivery.queue for slot in running for event in slot if executor.is_async(event)}
+        on_loop = {
+            event: event.delivery.queue for slot in running for event in slot if executor.workload.is_async(event)
+        }
         # The events in ``lost`` count as running, because any of them may be the culprit.
-        guilty, groups = blame([] if is_cut_off else running, list(executor.overdue - executor.blocked()), on_loop)
-        groups.sort(key=executor.overdue.isdisjoint)  # the likeliest culprits run first
+        guilty, groups = blame(
+            [] if is_cut_off else running, list(executor.workload.overdue - executor.stacks.blocked()), on_loop
+        )
+        groups.sort(key=executor.workload.overdue.isdisjoint)  # the likeliest culprits run first
         guilty = [event for event in guilty if event not in lost]
         groups = [group for group in groups if group[0] not in lost]
         for event in guilty:
@@ -94,7 +98,7 @@ class Quarantine:
         treated = {*guilty, *chain.from_iterable(groups)}
         others = [
             event
-            for event in executor.events.values()
+            for event in executor.workload.events.values()
             if event not in treated and event.state is not InFlightState.SETTLED
         ]
         return fed + self._settlement.wait_again(others, executor.alone)
@@ -104,13 +108,13 @@ class Quarantine:
         lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
         queue = self._deliveries.queues[event.delivery.queue]
         if self._is_free():
-            queue.awaits_suspect = True
+            queue.suspects.is_expected = True
             # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
             then = partial(self._settlement.after_these, partial(self._keep, event, queue))
             asyncio.get_running_loop().call_soon(then)
             return
         self.open()
-        queue.suspects_arrived()
+        queue.suspects.arrived()
         self._deliveries.adapt(queue)
         delay = random.uniform(0.1, MAX_POSTPONE)
         self._settlement.expect_back(delay)
@@ -124,12 +128,12 @@ class Quarantine:
         """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
         if self.executor is None or not self.executor.able:
             return False
-        if any(queue.alone or queue.awaits_suspect for queue in self._deliveries.queues.values()):
+        if any(queue.suspects.groups or queue.suspects.is_expected for queue in self._deliveries.queues.values()):
             return False
-        return not any(executor.alone and executor.events for executor in self._executors.all)
+        return not any(executor.alone and executor.workload.events for executor in self._executors.all)
 
     def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
-        queue.awaits_suspect = False
+        queue.suspects.is_expected = False
         # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
         if event.held and event.state is InFlightState.WAITING and self._settlement.wait_again([event], alone=True):
             self._unnoted = event
@@ -140,21 +144,21 @@ class Quarantine:
     def feed(self) -> None:
         """Starts the next group of suspects that its queue's limits allow, if the quarantine executor is idle. Starts
         that executor on demand, and schedules its end if no suspect can run."""
-        queues = [queue for queue in self._pool.served if queue.alone]
+        queues = [queue for queue in self._pool.served if queue.suspects.groups]
         queue = next(filter(self._has_room, queues), None)
         if queue is not None:
             self.open()
         elif queues:
             self._timers.at("limits", LIMITS_INTERVAL, self.feed)
         executor = self.executor
-        if executor is None or not executor.able or executor.events or self._noting:
+        if executor is None or not executor.able or executor.workload.events or self._noting:
             return
-        if queue is not None and queue.alone[0][0] is self._unnoted:
+        if queue is not None and queue.suspects.groups[0][0] is self._unnoted:
             self._noting = True
             self._settlement.tasks.start(self._note(self._unnoted))
         elif queue is not None:
-            events = queue.alone.popleft()
-            queue.forget_suspect(events[0])
+            events = queue.suspects.groups.popleft()
+            queue.suspects.forget(events[0])
             if queue.throttling is not None:
                 queue.throttling.started(events[0])
             self._pool.run(executor, queue, events)
@@ -172,7 +176,7 @@ class Quarantine:
         """Returns whether the queue's limits let its next suspect run."""
         if queue.throttling is None:
             return True
-        (event,) = queue.alone[0]  # a queue with limits has no batches
+        (event,) = queue.suspects.groups[0]  # a queue with limits has no batches
         return queue.throttling.has_room(event, self._executors.events(queue.name))
 
     def open(self) -> None:
@@ -182,10 +186,10 @@ class Quarantine:
 
     def reopen(self, delay: float) -> None:
         """Restarts the quarantine executor after ``delay`` seconds, if suspects are waiting."""
-        if any(queue.alone for queue in self._pool.served):
+        if any(queue.suspects.groups for queue in self._pool.served):
             self._timers.at("open", delay, self.feed)
 
     def _dismiss(self) -> None:
-        awaited = any(queue.awaits_suspect for queue in self._pool.served)
-        if self.executor is not None and not self.executor.events and not awaited:
+        awaited = any(queue.suspects.is_expected for queue in self._pool.served)
+        if self.executor is not None and not self.executor.workload.events and not awaited:
             self.executor.end()

@@ -8,6 +8,8 @@ The previous winner claims first. The other consumers check a second later.
 
 A consumer whose queue is blocked (see ``missed_ticks``) claims once more, so that one tick waits, and then leaves the
 claims to consumers that have room.
+
+A queue that ``runs_serially`` gets no event while an earlier one waits or runs in any consumer.
 """
 
 import asyncio
@@ -27,6 +29,7 @@ from postroom.base.schedules.schedule_times import Schedule, Tick
 from postroom.base.wire.message import Message
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError, PublishError
 
@@ -41,6 +44,7 @@ TAKEOVER_AFTER: Final = 15.0  # seconds after which an unfinished claim is taken
 SHUTDOWN_TIMEOUT: Final = 2.0  # seconds that a claim in progress gets at shutdown
 MAX_SLEEP: Final = 30.0  # seconds; then the clock is read again, because it may have been set
 BLOCKED_INTERVAL: Final = 0.25  # seconds between checks whether a blocked queue has room again
+REPORTS_TIMEOUT: Final = 0.3  # seconds in which consumers report their events, if the broker cannot count those
 
 IsBlocked = Callable[[str], bool]
 """Returns whether a new tick of this queue would have to wait in this consumer."""
@@ -117,6 +121,8 @@ class ScheduledQueue:
     def __init__(
         self, broker: Broker, queue: str, schedule: Schedule, is_blocked: IsBlocked = lambda _: False
     ) -> None:
+        self.is_serial = False
+        """Whether an event is published only after the previous one has ended."""
         self._is_blocked = is_blocked
         self._tick_waits = False  # a tick was published since the queue was last found to have room
         self._broker = broker
@@ -192,8 +198,32 @@ class ScheduledQueue:
             await asyncio.sleep(BLOCKED_INTERVAL)
             return
         times = self._schedule.due(agreement.covered, now)
+        if self.is_serial and times:
+            times = await self._without_overlap(times)
+            if not times:
+                await asyncio.sleep(BLOCKED_INTERVAL)
+                return
         await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
         self._tick_waits = blocked and bool(times)
+
+    async def _without_overlap(self, times: list[datetime]) -> list[datetime]:
+        """Returns those of the due times that can be published now without running beside an earlier event."""
+        try:
+            figures = await asyncio.to_thread(self._broker.figures, self._queue)
+        except MissingQueue:
+            return times[:1]
+        if self._schedule.missed == "all" and figures.consumers <= 1:
+            return times  # they may pile up, and one consumer runs them one at a time
+        if figures.ready:
+            self._tick_waits = figures.paused
+            return []
+        if self._broker.counts_exactly:
+            in_hand = figures.in_hand
+        else:
+            expected = {self._queue: figures.consumers}
+            reports = await asyncio.to_thread(self._broker.reports, expected, REPORTS_TIMEOUT, everyone=True)
+            in_hand = sum(report.in_hand for report in reports)
+        return [] if in_hand else times[:1]
 
     async def _claim(self, record: Record) -> None:
         """Appends the claim to the stream. If it wins, publishes its events and appends a DONE record, unless the
@@ -252,6 +282,9 @@ class Schedules:
         for name, schedule in [each for each in wanted if each not in self._running]:
             scheduled = ScheduledQueue(self._broker, name, schedule, self._is_blocked)
             self._running[name, schedule] = scheduled, asyncio.get_running_loop().create_task(scheduled.run())
+        for queue in queues:
+            if queue.schedule is not None:
+                self._running[queue.name, queue.schedule][0].is_serial = queue.runs_serially
 
     def catching_up(self) -> list[str]:
         """Returns the queues whose schedules have yet to publish events that were due at their start."""

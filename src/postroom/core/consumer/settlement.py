@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any, Final, Protocol, TypeVar
 
 from postroom.base.policy import verdict as policy
-from postroom.base.policy.blame import REWOUND
+from postroom.base.policy.blame import BY_CONSUMER, REWOUND
 from postroom.base.policy.error_groups import raised
 from postroom.base.policy.failures import Failures, Fate
 from postroom.base.policy.verdict import Ack, Bury, Ending, FailureKind, Limits, Moment, Reschedule, Verdict
@@ -24,6 +24,7 @@ from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply, of_error
 from postroom.brokers.session import Delivery, Session
 from postroom.core.executor.protocol import Done, Failed
+from postroom.core.history.attempt import CUT_OFF
 from postroom.errors import PostroomError
 
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
@@ -161,16 +162,16 @@ class Settlement:
         for queue_name, its in held.items():
             queue = self._queues[queue_name]
             if alone and len(its) == 1:  # half of a batch is not worth a run for each of its events
-                queue.suspect(its[0])
+                queue.suspects.remember(its[0])
             if queue.prefetch is None:
                 self.give_back(its)
                 continue
             for event in its:
                 event.state = InFlightState.WAITING
             if alone:  # in isolation, before all others
-                queue.alone.appendleft(its)
+                queue.suspects.groups.appendleft(its)
             else:
-                queue.put_back(its)
+                queue.waiting.put_back(its)
             fed.append(queue)
         return fed
 
@@ -277,6 +278,18 @@ class Settlement:
         self._note_failure(event.delivery, f"a crash: its executor {how}")
         message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: f"its executor {how}"}
 
+    def given_back(self, events: Sequence[InFlightEvent], alone: bool) -> list[QueueState]:
+        """Does what ``wait_again`` does, for events that an executor has given back. Those that a shutdown has
+        interrupted are recorded first, in the same way as if their executor had been killed."""
+        for event in events:
+            if event.cut_off_after is None:
+                continue
+            if event.noted:
+                self.interrupted(event, BY_CONSUMER, event.cut_off_after, CUT_OFF)
+            else:
+                self.cut_short([event], CUT_OFF, event.cut_off_after)
+        return self.wait_again([event for event in events if event.state is not InFlightState.SETTLED], alone)
+
     def too_large(self, event: InFlightEvent, most: int) -> None:
         """Buries an event that exceeds its queue's ``max_bytes``."""
         verdict = policy.too_large(event.delivery.message, most, self.moment())
@@ -307,7 +320,7 @@ class Settlement:
 
     def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
         """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
-        self._queues[event.delivery.queue].forget_suspect(event)
+        self._queues[event.delivery.queue].suspects.forget(event)
         self._carry_out(event, policy.suspected(event.delivery.message, delay))
 
     def postpone(self, event: InFlightEvent, delay: float) -> None:
@@ -330,7 +343,7 @@ class Settlement:
             if order is not None:
                 order.withdrawn(event)
             queue = self._queues[event.delivery.queue]
-            suspected = queue.is_suspected(event) or h.marked(event.delivery.message.headers)
+            suspected = queue.suspects.is_remembered(event) or h.marked(event.delivery.message.headers)
             if event.noted:  # a copy has no record of a start
                 self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
             elif order is None and suspected and not queue.declaration.policy.records_starts:

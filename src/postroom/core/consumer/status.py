@@ -24,12 +24,12 @@ from postroom.base.system import disks
 from postroom.base.wire.headers import name_of
 from postroom.core.executor.protocol import GetStacks
 
-from .executor_process import Busy
 from .executors import Executors
 from .log import Log
 from .memory import ExecutorMemory
 from .queue_state import QueueState
 from .watchdog import Watchdog
+from .workload import Busy
 
 MAX_STACKS: Final = 5  # in a report; the longest-running events get one
 MAX_OCCUPANTS: Final = 3
@@ -88,7 +88,7 @@ class Status:
                 self._queues[name].emptied = now
             self._room = room
             for executor in self._executors.all:
-                if executor.able and any(self._runs_long(busy) for busy in executor.busy()):
+                if executor.able and any(self._runs_long(busy) for busy in executor.workload.busy()):
                     executor.send(GetStacks())
 
     def healthy(self) -> bool:
@@ -105,8 +105,8 @@ class Status:
         """Returns the running events by queue, including those in the quarantine and in executors with old code."""
         found: dict[str, list[Running]] = {}
         for executor in self._executors.all:
-            for busy in executor.busy() if executor.ready else ():
-                stack = busy.stack if self._runs_long(busy) else ""
+            for busy in executor.workload.busy() if executor.ready else ():
+                stack = executor.stacks.latest.get(busy.event, "") if self._runs_long(busy) else ""
                 message, progress = busy.event.delivery.message, busy.event.progress
                 name = name_of(message.headers)
                 its = Running(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
@@ -114,7 +114,7 @@ class Status:
         return found
 
     def _runs_long(self, busy: Busy) -> bool:
-        mean = self._queues[busy.queue.name].tally.mean
+        mean = self._queues[busy.queue.name].timing.tally.mean
         return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
 
     def _has_room(self, queue: QueueState) -> bool:
@@ -129,12 +129,12 @@ class Status:
         Events that may be waiting for their batch or their key do not count."""
         if queue.is_batch or queue.order is not None or self._in_hand(queue) <= queue.slots:
             return False
-        return time.monotonic() - (queue.tally.latest or queue.tally.began) > CHECK_INTERVAL
+        return time.monotonic() - (queue.timing.tally.latest or queue.timing.tally.began) > CHECK_INTERVAL
 
     def _report(
         self, queue: QueueState, now: float, by_queue: Mapping[str, list[Running]], processes: list[ExecutorReport]
     ) -> WorkerReport:
-        tally, slots = queue.tally, queue.slots
+        tally, slots = queue.timing.tally, queue.slots
         running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
         limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
@@ -169,11 +169,18 @@ class Status:
             occupants=[] if running else self._occupants(queue, by_queue),
             orphans=len(queue.orphans),
             commonest_name=self._commonest_name(queue, running),
+            bottleneck=self._bottleneck(queue, len(by_queue.get(queue.name, ()))),
         )
+
+    def _bottleneck(self, queue: QueueState, running: int) -> str:
+        """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
+        if queue.order is not None or queue.throttling is not None or queue.is_batch:
+            return queue.bottleneck if running >= queue.slots else ""
+        return queue.bottleneck if self._in_hand(queue) >= queue.slots else ""
 
     def _occupants(self, queue: QueueState, running: Mapping[str, list[Running]]) -> list[Occupant]:
         """Returns the queues whose running events share threads, or an event loop, with this queue."""
-        pool = {executor.pid for executor in self._executors.all if queue.name in executor.queues}
+        pool = {executor.pid for executor in self._executors.all if queue.name in executor.workload.queues}
         found = []
         for name, events in running.items():
             competes = self._queues[name].declaration.kind.is_async == queue.declaration.kind.is_async
@@ -187,7 +194,9 @@ class Status:
         return busiest(Counter([*waiting, *(each.name for each in running)]))
 
     def _batched(self, queue: QueueState) -> int:
-        batches = (batch for executor in self._executors.all if executor.ready for batch in executor.running())
+        batches = (
+            batch for executor in self._executors.all if executor.ready for batch in executor.workload.running()
+        )
         return sum(len(batch) - 1 for batch in batches if batch and batch[0].delivery.queue == queue.name)
 
     def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
@@ -210,7 +219,7 @@ class Status:
         *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
         if last:
             return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
-        seconds = now - self._able.get(queue.name, queue.tally.began)
+        seconds = now - self._able.get(queue.name, queue.timing.tally.began)
         return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
 
     def _in_hand(self, queue: QueueState) -> int:

@@ -1,23 +1,26 @@
 """Enforces time limits.
 
-At half of its limit, an event's stacks are logged. At the limit, or when the event is cancelled, an exception is
-raised in the worker. At the hard limit the executor is killed. If the connection is lost, the executor of an
-ordered or limited event is killed before another consumer can get the event's key.
+At half of its limit, an event's stack is logged. At the limit, or when the event is cancelled, an exception is
+raised in the worker. At the hard limit the executor gets no new events, and is killed when its other events have
+ended. If the connection is lost, the executor of an ordered or limited event is killed before another consumer can
+get the event's key.
 """
 
 import logging
 import math
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from postroom.brokers.session import InHandLimit
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .choice import in_short
-from .executor_process import Busy, ExecutorProcess
+from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent, InFlightState
 from .log import Log, name
+from .workload import Busy
 
 _log = logging.getLogger("postroom")
 
@@ -39,7 +42,7 @@ def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, l
 
 MIN_MARGIN: Final = 0.4  # seconds in which a worker can react to its soft limit, however close the hard one is
 MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
-MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then no task delays an executor's kill
+MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then no event delays an executor's kill
 
 
 class TimeLimits:
@@ -56,14 +59,14 @@ class TimeLimits:
         self._over: dict[int, set[InFlightEvent]] = {}  # by pid: events past their hard limit at the last check
 
     def enforce(self, executor: ExecutorProcess) -> None:
-        """Enforces the time limits in one executor: logs the stacks at half of an event's limit, interrupts the
+        """Enforces the time limits in one executor: logs the stack at half of an event's limit, interrupts the
         worker at the limit or on a cancellation, and ends the executor at the hard limit. Also ends an executor that
         starts no events, or holds a key that is about to move to another consumer. The pool calls this ten times a
         second."""
         self._warned = {event for event in self._warned if event.state is InFlightState.RUNNING}
         if self._stop_disconnected(executor):
             return
-        running = executor.busy()
+        running = executor.workload.busy()
         if self._stands_still(executor, running, False) | self._stands_still(executor, running, True):
             _log.warning("executor %d has events and has started none for 10 s: it is replaced", executor.pid)
             if running:
@@ -72,26 +75,24 @@ class TimeLimits:
                 executor.kill()
                 return
         over: list[Busy] = []
-        neighbours = False
         for busy in running:
             limit = busy.limit
             if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
                 self._warned.add(busy.event)
-                self._log.runs_long(busy.event.delivery, busy.seconds, limit, executor.pid)
-                executor.dump_stacks()
+                executor.stacks.fetch(
+                    busy.event, partial(self._log.runs_long, busy.event.delivery, busy.seconds, limit)
+                )
             if max(busy.past_limit, busy.past_cancel) >= 0:
                 executor.interrupt(busy)
             if self._past_hard_limit(busy) >= 0:
                 over.append(busy)
-            else:
-                neighbours = True
         # We read the scoreboard while the executor writes it. So only what we have seen twice counts.
         before = self._over.pop(executor.pid, set())
         if over:
             self._over[executor.pid] = {busy.event for busy in over}
         confirmed = [busy for busy in over if busy.event in before]
         if confirmed:
-            self._end(executor, confirmed, neighbours)
+            self._end(executor, confirmed)
 
     def _past_hard_limit(self, busy: Busy) -> float:
         """Returns the seconds since the event reached its hard limit. They are negative if it has not."""
@@ -102,7 +103,7 @@ class TimeLimits:
         """Kills the executor if it holds an event whose key is about to move to another consumer, and returns whether
         it did. This does not count as a failed attempt for any event."""
         now = time.monotonic()
-        event = next((event for event in executor.events.values() if event.stop_at <= now), None)
+        event = next((event for event in executor.workload.events.values() if event.stop_at <= now), None)
         if event is None:
             return False
         _log.warning(
@@ -113,7 +114,7 @@ class TimeLimits:
         )
         executor.end()
         executor.kill()
-        for each in executor.events.values():
+        for each in executor.workload.events.values():
             each.stop_at = math.inf  # this is logged once, however long the process takes to end
         return True
 
@@ -124,44 +125,40 @@ class TimeLimits:
         before, looks = self._oldest.pop((executor.pid, on_loop), (None, 0))
         if any(busy.queue.kind.is_async == on_loop for busy in running):
             return False
-        if all(executor.queues[name].kind.is_async != on_loop for name in executor.slots):  # it holds no such event
+        workload = executor.workload
+        if all(workload.queues[name].kind.is_async != on_loop for name in workload.slots):  # it holds no such event
             return False
-        oldest = next((event for event in executor.events.values() if executor.is_async(event) == on_loop), None)
+        oldest = next((event for event in workload.events.values() if workload.is_async(event) == on_loop), None)
         if oldest is not None and (oldest is not before or looks < MAX_IDLE_CHECKS):
             self._oldest[executor.pid, on_loop] = (oldest, looks + 1 if oldest is before else 1)
             return False
         return oldest is not None
 
-    def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
-        """Marks the events in ``over`` as overdue, and kills the executor. With ``neighbours``, it also runs events
-        within their limits, which first get ``kill_after`` seconds to finish, unless an overdue event has a hard
-        limit of its own. Neighbours that cannot run again get as long as they need, and meanwhile ``enforce`` keeps
-        interrupting the overdue events. But they cannot finish in an executor that no longer answers, for example
-        because an overdue event holds the GIL."""
-        new = [busy for busy in over if busy.event not in executor.overdue]
-        executor.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
-        was_stopping = executor.stopping
+    def _end(self, executor: ExecutorProcess, over: list[Busy]) -> None:
+        """Marks the events in ``over`` as overdue, and kills the executor once its other events have ended or are
+        overdue too. Meanwhile ``enforce`` keeps interrupting the overdue ones.
+
+        The kill does not wait in an executor that no longer answers, for example because an overdue event holds the
+        GIL. If an overdue event has a hard limit of its own, the kill waits only for events that cannot run again."""
+        workload = executor.workload
+        newly_overdue = [busy for busy in over if busy.event not in workload.overdue]
+        workload.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
         executor.end()
-        strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
-        if (spared := _irreplaceable(executor)) and executor.probe() < MAX_SILENT_CHECKS:
-            for busy in new:
-                text = "%s is over its hard limit, but executor %d is not killed before these tasks have ended: %s"
-                _log.warning(text, name(busy.event.delivery), executor.pid, in_short(spared))
-        elif strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
-            others = [name(busy.event.delivery) for busy in executor.busy() if busy.event not in executor.overdue]
-            if others and not executor.killed:
-                text = "executor %d is killed because of %s; interrupted with it: %s"
-                _log.warning(text, executor.pid, name(over[0].event.delivery), in_short(others))
-            executor.kill()
-        elif not was_stopping:
-            _log.warning("executor %d is over its hard limit; it ends when its other events are done", executor.pid)
+        for event in workload.events.values() if newly_overdue else ():
+            workload.hold_back(event)
+        neighbours = [slot[0] for slot in workload.running() if workload.overdue.isdisjoint(slot)]
+        is_strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
+        spared = [event for event in neighbours if event.noted or not is_strict]
+        if spared and executor.stacks.probe() < MAX_SILENT_CHECKS:
+            for busy in newly_overdue:
+                text = "%s is over its hard limit, but executor %d is not killed before these have ended: %s"
+                _log.warning(text, name(busy.event.delivery), executor.pid, _names(spared))
+            return
+        if neighbours and not executor.killed:
+            text = "executor %d is killed because of %s; interrupted with it: %s"
+            _log.warning(text, executor.pid, name(over[0].event.delivery), _names(neighbours))
+        executor.kill()
 
 
-def _irreplaceable(executor: ExecutorProcess) -> list[str]:
-    """Returns the names of the events that run within their limits, and would be lost with the executor, because
-    their queue ``records_starts``. Keeps further such events from starting."""
-    for event in executor.events.values():
-        if event.noted:
-            executor.hold_back(event)
-    running = (event for slot in executor.running() for event in slot)
-    return [name(event.delivery) for event in running if event.noted and event not in executor.overdue]
+def _names(events: list[InFlightEvent]) -> str:
+    return in_short([name(event.delivery) for event in events])

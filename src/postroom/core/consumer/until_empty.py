@@ -136,7 +136,9 @@ class UntilEmpty:
             return Unfinished(f"{self._broker.url} is unreachable")
         if starting := [queue.name for queue in queues if not queue.executors and not queue.cannot_start]:
             return Unfinished(f"the workers of {in_short(starting)} are starting", work=True)
-        if waiting := [queue for queue in queues if queue.waiting or queue.alone or queue.awaits_suspect]:
+        if waiting := [
+            queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
+        ]:
             names = in_short([queue.name for queue in waiting])
             can_start = not all(queue.cannot_start for queue in waiting)
             return Unfinished(f"events of {names} wait for a limit, a batch or an executor", work=can_start)

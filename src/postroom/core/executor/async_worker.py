@@ -43,6 +43,7 @@ class Slots:
         if self.free:
             return self.free.pop()
         self.all.append(Slot(self._scoreboard))
+        self.all[-1].claim()
         return self.all[-1]
 
     def _enforce_later(self) -> None:

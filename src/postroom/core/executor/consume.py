@@ -11,6 +11,7 @@ from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
 
+from .freeing import drop_tracebacks
 from .protocol import FINISHED, RUNNING, SENT, Item
 from .report import OutcomeReport
 from .runner import QueueRunner
@@ -128,6 +129,7 @@ def end_part(
     report.scoreboard.mark_all([item.place for item, _, _ in rest], SENT)
     if not rest:
         log.error("a batch of %s has raised after all its events were done", report.runner.name, exc_info=error)
+    drop_tracebacks(error)
     if done:
         report.done([place for place in places if place in done], time.monotonic() - started, True)
     return [half for half in (rest[: len(rest) // 2], rest[len(rest) // 2 :]) if half]

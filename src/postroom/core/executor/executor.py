@@ -16,8 +16,9 @@ from typing import Any, Final
 from msgspec import structs
 
 from postroom.base import exception_text
+from postroom.base.databases.connections import DatabaseKind
 from postroom.base.policy.report import ConsumerMoment
-from postroom.base.policy.startup import Startup
+from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
 from postroom.brokers.connect import may_join_transactions
@@ -31,6 +32,8 @@ from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.errors import DeclarationError, PostroomError
 
 from . import burial, fork, worker_log
+from .database_server import database_kind
+from .freeing import share_one_heap
 from .lifespans import Lifespans
 from .own_thread import OwnThread
 from .protocol import (
@@ -70,10 +73,10 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     start = next(channel.inbox)
     assert isinstance(start, Start)
     if start.protocol != PROTOCOL:
-        reason = "Postroom itself has been updated meanwhile: start process_queue again"
+        reason = "Postroom itself has been updated meanwhile: restart the consumer"
         channel.send(StartFailed(reason, outdated=True))
         return
-    _prepare_process()
+    _prepare_process(scoreboard_fd)
     sys.path[:] = start.path
     restore_python_path()
     log = worker_log.log_to_stderr(start.log)
@@ -133,6 +136,8 @@ def _prepare_fork(channel: "Channel") -> str:
 
 
 def _serve(started: list[Started], threads: int | None, channel: "Channel", log: worker_log.WorkerLog) -> None:
+    if threads != 1:
+        share_one_heap()
     workers = Workers(started, threads, Scoreboard(channel.scoreboard_fd), channel.send)
     log.running = workers.running
     handle_signal(SOFT_LIMIT, lambda *_: workers.enforce_limits())
@@ -197,8 +202,8 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
         if signal.getsignal(number) is not handler:  # a fork removes Postroom's handlers
             signal.signal(number, handler)
             signal.siginterrupt(number, False)
-    _bind_to_consumer()
     own = Channel(*channel.received)
+    _bind_to_consumer(own.scoreboard_fd)
     own.send(Forked(os.getpid()))
     if not request.template:
         own.send(declared)
@@ -215,20 +220,21 @@ def drain_unused_outbox() -> None:
         publish_unused()
 
 
-def _prepare_process() -> None:
+def _prepare_process(scoreboard_fd: int) -> None:
     # Only the consumer stops an executor: first it takes back the events that have not started.
     for number in STOP_SIGNALS:
         if signal.getsignal(number) != signal.SIG_IGN:  # it stays ignored for child processes, as nohup intends
             handle_signal(number, lambda *_: None)
             signal.siginterrupt(number, False)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(STACKS))
-    _bind_to_consumer()
+    _bind_to_consumer(scoreboard_fd)
 
 
-def _bind_to_consumer() -> None:
+def _bind_to_consumer(scoreboard_fd: int) -> None:
     """Registers the signal that dumps all stacks, and has the kernel kill this process when its consumer dies. That
     works even while C code runs and the closed socket goes unnoticed."""
-    faulthandler.register(STACKS, all_threads=True, chain=False)
+    os.lseek(scoreboard_fd, 0, os.SEEK_END)
+    faulthandler.register(STACKS, file=scoreboard_fd, all_threads=True, chain=False)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
@@ -247,13 +253,13 @@ def start_up(start: Start) -> Declared:
     extensions.awaits_startup = False
     for extension in extensions.select(Extension.on_startup):
         extension.on_startup(startup, start.pool)
-    declared = _declare(startup)
+    declared = _declare(startup, start.pool)
     for extension in extensions.select(Extension.before_serving):
         extension.before_serving(startup.queues or list(registry.assignments()))
     return declared
 
 
-def _declare(startup: Startup) -> Declared:
+def _declare(startup: Startup, pool: PoolFlags) -> Declared:
     configured, extensions = settings(), current().extensions
     for extension in extensions.select(Extension.declare):
         for name in startup.queues:
@@ -277,6 +283,7 @@ def _declare(startup: Startup) -> Declared:
         release=configured.release or "",
         history=configured.history_options,
         has_burial_listeners=bool(burial.listeners()),
+        database=database_kind() if pool.adapts else DatabaseKind.NONE,
     )
 
 
@@ -331,6 +338,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         search_by=queue.search_by,
         keep_details=queue.keep_details,
         jobs={name: job.queue.version for name, job in assignment.jobs.items()},
+        is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),
     )
 
 

@@ -101,9 +101,12 @@ def _reopen_files() -> None:
 
 
 def _renew_state() -> None:
-    """Reseeds NumPy's random generator, and recomputes when timed log files rotate, as a new process would."""
+    """Reseeds the random generators of NumPy and PyTorch, and recomputes when timed log files rotate, as a new
+    process would."""
     if (numpy_random := sys.modules.get("numpy.random")) is not None:
         numpy_random.seed()  # Python does this only for its own generator
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()
     if (handlers := sys.modules.get("logging.handlers")) is not None:
         for handler in (reference() for reference in list(getattr(logging, "_handlerList", ()))):
             if isinstance(handler, handlers.TimedRotatingFileHandler):

@@ -9,7 +9,8 @@ import threading
 from types import TracebackType
 from typing import Final
 
-MAX_LINKED: Final = 100  # exceptions of a chain or a group that are examined
+from .freeing import linked_errors
+
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])  # the instruction of a raise statement
 
 # Python functions that refuse another thread: their module and name, and the type that they raise.
@@ -30,14 +31,7 @@ _RAISED_IN_C: Final = {
 
 def needs_main_thread(error: BaseException) -> bool:
     """Returns whether this error, or one that caused it, was raised because the code was not on the main thread."""
-    linked = [error]
-    for each in linked:  # the list grows
-        if _is_thread_error(each):
-            return True
-        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        cause = each.__cause__ or each.__context__
-        linked += [*members, *([] if cause is None else [cause])][: MAX_LINKED - len(linked)]
-    return False
+    return any(map(_is_thread_error, linked_errors(error)))
 
 
 def _is_thread_error(error: BaseException) -> bool:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
-from postroom.base.databases.connections import ConnectionPool
+from postroom.base.databases.connections import ConnectionPool, DatabaseKind
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.policy.verdict import FailedAttempt
@@ -36,11 +36,12 @@ SOFT_LIMIT = signal.SIGURG
 workers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
 
 STACKS = signal.SIGUSR1
-"""The signal that makes an executor write all stacks to stderr, even from within C. It reads them without the GIL,
-which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
+"""The signal that makes an executor write all stacks behind its scoreboard, even from within C. It reads them without
+the GIL, which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no
+answer."""
 
 
-PROTOCOL = 18
+PROTOCOL = 19
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -67,7 +68,7 @@ class Start(Struct, tag=1, array_like=True):
 
 class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     """The options of a queue and its worker, as the consumer needs them. If jobs share the queue, ``jobs`` has the
-    version of each."""
+    version of each. ``is_job`` is true for a job, a flow or a task of Django, which may run beside itself."""
 
     name: str
     kind: WorkerKind
@@ -83,6 +84,16 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     search_by: tuple[str, ...] = ()
     keep_details: bool = False
     jobs: dict[str, int] | None = None
+    is_job: bool = False
+
+    @property
+    def runs_serially(self) -> bool:
+        """Whether it is periodic, and has not asked to run beside itself. This does not apply to a flow, whose event
+        ends whenever the flow waits, or to an entry of Celery's beat, whose event only publishes a task."""
+        if self.schedule is None or self.companions or self.policy.process_pool:
+            return False
+        limit = 0 if self.throttle is None else self.throttle.at_once
+        return max(self.concurrency or 1, self.processes or 1, limit) == 1
 
 
 class Declared(Struct, tag=2, array_like=True):
@@ -108,6 +119,7 @@ class Declared(Struct, tag=2, array_like=True):
     release: str = ""
     history: HistoryOptions = HistoryOptions()
     has_burial_listeners: bool = False
+    database: DatabaseKind = DatabaseKind.NONE
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
@@ -160,6 +172,32 @@ class Ready(Struct, tag=5, array_like=True):
     """Up: the workers have started, and events may come. ``pools`` are those of the application's database."""
 
     pools: list[ConnectionPool] = []
+
+
+class UsedDatabase(Struct, tag=29, array_like=True):
+    """Up, once for each queue, before an outcome: its worker has used the application's database."""
+
+    queue: str
+
+
+class CountConnections(Struct, tag=30, array_like=True):
+    """Down: ask the application's database for its connections. The executor answers ConnectionCount."""
+
+
+class ConnectionCount(Struct, tag=31, array_like=True):
+    """Up: the server accepts ``limit`` connections, of which ``free`` are left. Both are 0 if it has refused ours."""
+
+    limit: int
+    free: int
+
+
+class LogFailure(Struct, tag=32, array_like=True):
+    """Down: pass this record of the consumer's log to the application's handlers."""
+
+    level: int
+    text: str
+    traceback: str
+    fields: dict[str, Any]
 
 
 class Item(Message, array_like=True, gc=False):
@@ -251,10 +289,7 @@ class Recall(Struct, tag=11, array_like=True):
 
 
 class GetStacks(Struct, tag=16, array_like=True):
-    """Down: send the stack traces of the running workers. With ``dump``, also write those of all threads to stderr.
-    An executor that holds the GIL in C does not answer."""
-
-    dump: bool = False
+    """Down: send the stack traces of the running workers. An executor that holds the GIL in C does not answer."""
 
 
 class Interrupted(Struct, tag=25, array_like=True):
@@ -308,6 +343,8 @@ Down = (
     | Announce
     | DrainOutboxes
     | Interrupted
+    | CountConnections
+    | LogFailure
 )
 Up = (
     Declared
@@ -324,6 +361,8 @@ Up = (
     | Forked
     | Logged
     | OutboxesDrained
+    | UsedDatabase
+    | ConnectionCount
 )
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -386,6 +425,11 @@ SLOTS = 1 << 16
 
 CANCELLED = -1.0
 """On the scoreboard, in the place of a time limit: the event is interrupted because it was cancelled."""
+SHUTDOWN = -2.0
+"""In the same place: the event is interrupted because the grace period of a shutdown is over."""
+
+CUT_OFF = 2
+"""In ``Scoreboard.recalled``: the event must not start, and if it runs, it is given back unless it succeeds."""
 
 SENT, RUNNING, FINISHED = 0, 1, 2
 """An event's states: sent to the executor, and not started; being consumed; consumed."""
@@ -402,20 +446,21 @@ class Scoreboard:
     state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
     unstarted never starts.
 
-    A slot has seven numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
+    A slot has eight numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
     time limit that the executor has set for the event; and the reason why the consumer interrupts the event. Each of
     the last two is followed by the start time for which it holds. The seventh is the margin from the executor's
-    limit to the hard one, or negative for the usual margin. After the last slot come the time at which the
-    event loop's next timer is due, and the number of slots.
+    limit to the hard one, or negative for the usual margin. The eighth is the system's id of the slot's thread. After
+    the last slot come the time at which the event loop's next timer is due, and the number of slots.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
-        states = 56 * slots + 16
+        states = 64 * slots + 16
         size = states + 2 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
         self._memory = mmap.mmap(fd, size)
+        self._dump_offset = size
         self._lock = threading.Lock()
         with memoryview(self._memory) as memory:
             self.states = memory[states : states + PLACES]
@@ -449,6 +494,19 @@ class Scoreboard:
             self._places[-1] += 1
             return self._places[-1] - 1
 
+    def set_thread(self, slot: int, native_id: int) -> None:
+        self._places[8 * slot + 7] = native_id
+
+    def thread(self, slot: int) -> int:
+        """Returns the system's id of the thread that runs the slot's events."""
+        return self._places[8 * slot + 7]
+
+    def take_dump(self) -> str:
+        """Returns the stacks that the executor has appended to the file since the last call: see ``STACKS``."""
+        dump = os.pread(self.fd, os.fstat(self.fd).st_size - self._dump_offset, self._dump_offset)
+        self._dump_offset += len(dump)
+        return dump.decode(errors="replace")
+
     def mark_all(self, places: Iterable[int], state: int) -> None:
         states = self.states
         for place in places:
@@ -459,8 +517,8 @@ class Scoreboard:
         self.states[place] = RUNNING
         now = time.monotonic()
         # In this order: the consumer may read in between, and must never find an event with a time before it.
-        self._times[7 * slot + 1] = now
-        self._places[7 * slot] = place
+        self._times[8 * slot + 1] = now
+        self._places[8 * slot] = place
         return now
 
     def restart(self, slot: int, limit: float | None, margin: float | None = None) -> None:
@@ -468,37 +526,37 @@ class Scoreboard:
         ``limit``, ``margin`` replaces the seconds from there to the hard limit."""
         now = time.monotonic()
         if limit is not None:
-            self._times[7 * slot + 6] = -1.0 if margin is None else margin
-            self._times[7 * slot + 2], self._times[7 * slot + 3] = limit, now
-        self._times[7 * slot + 1] = now
+            self._times[8 * slot + 6] = -1.0 if margin is None else margin
+            self._times[8 * slot + 2], self._times[8 * slot + 3] = limit, now
+        self._times[8 * slot + 1] = now
 
     def limit(self, slot: int, since: float, usual: float | None) -> float | None:
         """Returns the time limit that the executor has set for the event that started in this slot at the time
         ``since``, or else ``usual``."""
-        return self._times[7 * slot + 2] if self._times[7 * slot + 3] == since else usual
+        return self._times[8 * slot + 2] if self._times[8 * slot + 3] == since else usual
 
     def margin(self, slot: int, since: float, usual: float | None) -> float | None:
         """Returns the seconds from the soft to the hard limit that the executor has set for the event that started in
         this slot at the time ``since``, or else ``usual``."""
-        margin = self._times[7 * slot + 6]
-        return margin if self._times[7 * slot + 3] == since and margin >= 0 else usual
+        margin = self._times[8 * slot + 6]
+        return margin if self._times[8 * slot + 3] == since and margin >= 0 else usual
 
     def vacate(self, slot: int) -> None:
         """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
-        self._places[7 * slot] = 0
+        self._places[8 * slot] = 0
 
     def occupant(self, slot: int) -> tuple[int, float]:
         """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
-        return self._places[7 * slot], self._times[7 * slot + 1]
+        return self._places[8 * slot], self._times[8 * slot + 1]
 
     def interrupt(self, slot: int, since: float, reason: float) -> None:
         """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the
         time limit that it has exceeded, or ``CANCELLED``."""
-        self._times[7 * slot + 4], self._times[7 * slot + 5] = reason, since
+        self._times[8 * slot + 4], self._times[8 * slot + 5] = reason, since
 
     def interruption(self, slot: int, since: float) -> float | None:
         """Returns the reason for interrupting the event that started in this slot at the time ``since``, if any."""
-        return self._times[7 * slot + 4] if self._times[7 * slot + 5] == since else None
+        return self._times[8 * slot + 4] if self._times[8 * slot + 5] == since else None
 
 
 def new_scoreboard_file() -> int:

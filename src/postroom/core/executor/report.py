@@ -13,11 +13,13 @@ from typing import Final
 from postroom.base.policy import prefetch
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
+from postroom.core.runtime import statements
 from postroom.core.runtime.attempt import running
 
 from . import kept_log
 from .failure import Recalled
-from .protocol import FINISHED, Done, GaveBack, Item, Logged, Scoreboard, Up
+from .freeing import drop_tracebacks
+from .protocol import CUT_OFF, FINISHED, Done, GaveBack, Item, Logged, Scoreboard, Up, UsedDatabase
 from .runner import QueueRunner
 
 MAX_BUFFERED: Final = 100  # events that are reported in one message
@@ -61,6 +63,7 @@ class OutcomeReport:
         if runner.queue.keep_details:
             kept_log.listen(runner.name, self._keep_line)
             self._send = self._send_after_lines
+        self._watches_database = runner.has_database  # until the worker has used it
         self._records_starts = runner.policy.records_starts
         self._lock = threading.Lock()
         self._places: list[int] = []
@@ -73,17 +76,23 @@ class OutcomeReport:
         self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
     ) -> None:
         """Reports the outcome of one event: its ``error``, its ``reply``, or plain success, which may be buffered
-        unless ``idle``. A recalled event is given back instead. ``started`` is a monotonic time."""
+        unless ``idle``. An event that was recalled or cut off is given back
+        instead. ``started`` is a monotonic time."""
         seconds, place = time.monotonic() - started, item.place
         if self._memory_limit and not isinstance(error, Recalled) and self._memory() >= self._memory_limit:
             self.is_over_memory = idle = True
+        if self._watches_database and (scope := statements.scope.get()) is not None and scope.has_connected:
+            self._watches_database = False
+            self._send(UsedDatabase(self.runner.name))
         if error is not None:
-            if isinstance(error, Recalled):
+            if isinstance(error, Recalled) or self.scoreboard.recalled[place] == CUT_OFF:
                 self._send(GaveBack([place]))
                 return
-            if self.errors is not None:
-                self.errors[place] = error
             failed = self.runner.failed(item, error, seconds)
+            if self.errors is None:
+                drop_tracebacks(error)
+            else:
+                self.errors[place] = error
             failed.memory = self._memory()
             with self._lock:
                 self._flush()

@@ -4,18 +4,18 @@ import ctypes
 import threading
 from collections.abc import Callable
 
-from postroom.base.signals import EventCancelled, TimeLimitReached
+from postroom.base.signals import EventCancelled, ShuttingDown, TimeLimitReached
 from postroom.core.runtime import statements
 
 from . import stack
 from .failure import Recalled
-from .protocol import CANCELLED, Scoreboard
+from .protocol import CANCELLED, SHUTDOWN, Scoreboard
 
 
 class Slot:
     """Holds one running event at a time. The consumer measures its time on the scoreboard and sends a signal,
-    whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled is raised in the same way. Both
-    cancel the event's database statements.
+    whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled and ShuttingDown are raised in the
+    same way. All cancel the event's database statements.
 
     Call ``begin`` in the event's context, ``arm`` before the worker runs, ``disarm`` right after it, and ``vacate``
     when the outcome is reported. Until then the consumer sees the event in its slot, and kills the executor at the
@@ -31,13 +31,17 @@ class Slot:
         self._lock = threading.RLock()
         self._armed = False
         self._fired: BaseException | None = None
-        self._cancelled: EventCancelled | None = None
+        self._cancelled: EventCancelled | ShuttingDown | None = None
         self._error: type[BaseException] | None = TimeLimitReached
         self.interrupt: Callable[[], None] = self._interrupt_thread
         self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
         self._thread = threading.get_ident()
         self.statements = statements.StatementScope()
         self._unheeded: tuple[float, float] | None = None
+
+    def claim(self) -> None:
+        """Tells the consumer that the calling thread runs this slot's events, so that it can measure them."""
+        self._scoreboard.set_thread(self._slot, threading.get_native_id())
 
     def begin(self) -> None:
         """Creates the statement scope of the next event or batch in the current context, so that an interruption can
@@ -97,6 +101,8 @@ class Slot:
             _, reason = due
             if reason == CANCELLED:
                 self._fired = self._cancelled = EventCancelled("somebody has cancelled this event")
+            elif reason == SHUTDOWN:
+                self._fired = self._cancelled = ShuttingDown("the grace period of the consumer's shutdown is over")
             else:
                 assert self._error is not None
                 self._fired = self._error(f"over its limit of {reason:g} s")
@@ -114,13 +120,15 @@ class Slot:
                 self.statements.cancel()
 
     def _due(self) -> tuple[float, float] | None:
-        """Returns the event's start time and the reason for a pending interruption, which is the exceeded limit or
-        ``CANCELLED``. Returns None if there is none, or if it has been raised already."""
+        """Returns the event's start time and the reason for a pending interruption, which is the exceeded limit,
+        ``CANCELLED`` or ``SHUTDOWN``. Returns None if there is none, or if it has been raised already."""
         place, since = self._scoreboard.occupant(self._slot)
-        if not self._armed or not place or isinstance(self._fired, EventCancelled):
+        if not self._armed or not place or isinstance(self._fired, EventCancelled | ShuttingDown):
             return None
         reason = self._scoreboard.interruption(self._slot, since)
-        if reason is None or (reason != CANCELLED and (self._fired is not None or self._error is None)):
+        if reason is None or (
+            reason not in (CANCELLED, SHUTDOWN) and (self._fired is not None or self._error is None)
+        ):
             return None
         return since, reason
 

@@ -26,6 +26,7 @@ class WorkerThread:
         self.slot = Slot(scoreboard)
         self.queue = ""
         self.job: Job | None = None
+        thread.begin(self.slot.claim)
 
 
 class ThreadPool:

@@ -1,11 +1,9 @@
 """The started workers of an executor: hands them the consumer's events, and reports their progress."""
 
-import faulthandler
 import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,12 +12,16 @@ from msgspec import structs
 from postroom.base.wire import event
 from postroom.core.runtime.worker_loop import current_loop
 
+from .database_server import count_connections
+from .failure_log import FailureLog
 from .own_thread import OwnThread, exit_on_error
 from .protocol import (
+    CountConnections,
     DrainOutboxes,
     GaveBack,
     GetStacks,
     Interrupted,
+    LogFailure,
     OutboxesDrained,
     Progressed,
     Recall,
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
     from .async_worker import Slots, WorkerTasks
 
 MAX_PROGRESS_LENGTH: Final = 100  # characters
-STDERR: Final = 2  # the descriptor, because the application may have replaced sys.stderr
 
 Started = tuple[QueueRunner, OwnThread | None]
 """A worker, and the thread on which it has started if it needs one of its own."""
@@ -59,6 +60,7 @@ class Workers:
         self._reports: list[OutcomeReport] = []
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
         self._send = send
+        self._failure_log = FailureLog()
         self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
         self.running = self._pool.running
         """Returns the events that the synchronous workers are consuming."""
@@ -76,7 +78,7 @@ class Workers:
                 self._queues[runner.name] = QueueThreads(report, self._pool, thread)
 
     def start(self) -> None:
-        threading.Thread(target=exit_on_error, args=(self._report,), name="postroom-report", daemon=True).start()
+        _start_thread("postroom-report", self._report)
         event.listen_to_progress(self._note_progress)
         if maintenance := [each for runner, _ in self._started for each in runner.maintenance]:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
@@ -98,6 +100,7 @@ class Workers:
                 queue.end().result()
         for report in self._reports:
             report.flush()
+        self._failure_log.finish()
 
     def enforce_limits(self) -> None:
         """Raises TimeLimitReached or EventCancelled as the consumer has asked. Called on the main thread."""
@@ -114,19 +117,17 @@ class Workers:
                 queues[message.queue].put(message.items, message.slots)
             elif isinstance(message, Recall):
                 self._send(GaveBack(queues[message.queue].recall()))
-            elif isinstance(message, GetStacks):
-                self._send_stacks(message)
-            elif isinstance(message, Interrupted):
-                self._unblock()
             elif isinstance(message, DrainOutboxes):
-                drain = (self._drain_outboxes, message.queues)
-                threading.Thread(target=exit_on_error, args=drain, name="postroom-drain", daemon=True).start()
+                _start_thread("postroom-drain", self._drain_outboxes, message.queues)
+            elif isinstance(message, CountConnections):
+                _start_thread("postroom-connections", lambda: self._send(count_connections()))
             elif isinstance(message, Stop):
                 break
+            else:
+                self._answer(message)
         for runner, _ in self._started:
             runner.stopping.set()
-        answer = (self._answer_while_stopping, inbox)
-        threading.Thread(target=exit_on_error, args=answer, name="postroom-stacks", daemon=True).start()
+        _start_thread("postroom-stacks", self._answer_while_stopping, inbox)
         self._send(GaveBack([place for queue in queues.values() for place in queue.recall()]))
         for queue in queues.values():
             if isinstance(queue, QueueThreads):
@@ -136,19 +137,22 @@ class Workers:
 
     def _answer_while_stopping(self, inbox: Iterator[Any]) -> None:
         for message in inbox:
-            if isinstance(message, GetStacks):
-                self._send_stacks(message)
-            elif isinstance(message, Interrupted):
-                self._unblock()
+            self._answer(message)
+
+    def _answer(self, message: Any) -> None:
+        """Handles the messages that may also arrive after ``Stop``."""
+        if isinstance(message, GetStacks):
+            self._send_stacks()
+        elif isinstance(message, Interrupted):
+            self._unblock()
+        elif isinstance(message, LogFailure):
+            self._failure_log.put(message)
 
     def _unblock(self) -> None:
         for each in self._pool.threads:
             each.slot.unblock()
 
-    def _send_stacks(self, request: GetStacks) -> None:
-        if request.dump:
-            with suppress(OSError, ValueError):  # the application has closed stderr
-                faulthandler.dump_traceback(STDERR, all_threads=True)
+    def _send_stacks(self) -> None:
         self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
 
     def _drain_outboxes(self, queues: list[str]) -> None:
@@ -179,6 +183,10 @@ class Workers:
         self._progress[queue, event_id] = progress
         if self._waiting.empty():
             self._waiting.put(None)
+
+
+def _start_thread(name: str, work: Callable[..., None], *arguments: object) -> None:
+    threading.Thread(target=exit_on_error, args=(work, *arguments), name=name, daemon=True).start()
 
 
 def _short(text: str) -> str:

@@ -123,6 +123,9 @@ class ApplicationDatabase(Protocol):
         """Returns the URL of a database that is the broker too, and whether it has been given another name, as by a
         test runner. ``using`` is empty for the default database. Raises SettingsError."""
 
+    def vendor(self) -> str:
+        """Returns the kind of database that has the first of the ``outboxes``, such as ``postgresql``."""
+
     def connection_pools(self) -> "list[ConnectionPool]":
         """Returns the pools whose size is known, without connecting."""
 

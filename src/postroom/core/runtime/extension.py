@@ -91,6 +91,8 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """The seconds between two starts in one consumer, by the events' name."""
     sets_time_limits: bool = False
     """The worker sets each event's time limit, so an event may have one although the queue has no ``timeout``."""
+    logs_failures: bool = False
+    """The extension reports failures to the application's log itself, so the consumer does not forward its own."""
     sibling_prefix: str = ""
     """Publishers may create any queue whose name begins with this, and the consumer warns if nobody serves one."""
     decodes_on_loop: bool = False

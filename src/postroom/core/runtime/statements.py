@@ -45,6 +45,8 @@ class StatementScope:
 
     outer: "tuple[StatementScope, ...]" = ()
     """The scopes of which this one is a part."""
+    has_connected = False
+    """Whether a connection has been used in this scope."""
 
     @staticmethod
     def current() -> "StatementScope | None":
@@ -144,6 +146,7 @@ class StatementWatch:
         self._has_cancelled = False
         self._requests: set[threading.Event] = set()  # those that are in flight
         for each in self._scopes:
+            each.has_connected = True
             each.watches.add(weakref.ref(self, each.watches.discard))  # a WeakSet is not safe for threads
 
     def end(self) -> bool:

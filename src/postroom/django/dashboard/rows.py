@@ -15,7 +15,7 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.extend import settings as current_settings
-from postroom.operate.health import ListedQueue, MetricsReader
+from postroom.operate.health import ListedQueue, MetricsReader, held_back
 
 from .chart import sparkline
 from .groups import QueueGroup, activity_of
@@ -106,6 +106,7 @@ def queue_row(
         "chart": sparkline(activity),
         "slower": slower_since(history, queue),
         "clear": _time_to_clear(behind),
+        "held_back": held_back(report for part in behind for report in part.reports),
         "dropped": sum(each.dropped for each in activity.intervals),
         "prefetched": sum(report.prefetched for part in parts for report in part.reports),
         "postponed": counted(postponed, "postponed event") if postponed else "",

@@ -17,17 +17,18 @@ from postroom.django import manage
 
 
 def become_consumer_early() -> None:
-    """Runs the command ``process_queue`` now, if it is what Django is being set up for, unless an app that precedes
-    ours in INSTALLED_APPS overrides it. Otherwise this process would import all models, only to be replaced."""
+    """Runs the command ``process_queue`` or ``postroom worker`` now, if it is what Django is being set up for, unless
+    an app that precedes ours in INSTALLED_APPS overrides it. Otherwise this process would import all models, only to
+    be replaced."""
     program, *words = manage.words() or [""]
     typed = words[:1]
-    if typed == ["postroom"]:
+    if words[:2] == ["postroom", "process_queue"]:
         del words[0]
-    if words[:1] != ["process_queue"]:
+    if words[:1] != ["process_queue"] and words[:2] != ["postroom", "worker"]:
         return
     earlier = (find_commands(f"{app.path}/management") for app in apps.app_configs.values())
     if typed[0] not in chain.from_iterable(earlier):
-        load_command_class("postroom.django", "process_queue").run_from_argv([program, *words])
+        load_command_class("postroom.django", words[0]).run_from_argv([program, *words])
 
 
 def become(verb: str, words: Sequence[str]) -> NoReturn:

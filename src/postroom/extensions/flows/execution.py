@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec import Struct, structs
 
-from postroom.base.signals import EventCancelled, Retry
+from postroom.base.signals import EventCancelled, Retry, ShuttingDown
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
@@ -120,7 +120,7 @@ class Execution:
                 "not run again. Put the transaction into the step, or call that by run.once"
             )
         handled = sys.exception()
-        if isinstance(handled, EventCancelled) and self._cancellation is None:
+        if isinstance(handled, ShuttingDown) or (isinstance(handled, EventCancelled) and self._cancellation is None):
             # The consumer has interrupted the function between two steps. That is not recorded, so a replay would not
             # come here.
             self._leave = LeaveFunction(handled)

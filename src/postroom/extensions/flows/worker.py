@@ -31,7 +31,7 @@ def run_flow(definition: Definition, function: Callable[[Run], Any]) -> Any:
     except Ended as ended:
         return ended.result
     except LeaveFunction as leave:
-        error = leave.error
+        error = leave.with_traceback(None).error  # the traceback would keep the function's variables in a cycle
     else:
         return returned
     return _left(attempt, error)
@@ -58,7 +58,7 @@ async def run_async_flow(definition: Definition, function: Callable[[AsyncRun], 
     except Ended as ended:
         return ended.result
     except LeaveFunction as leave:
-        error = leave.error
+        error = leave.with_traceback(None).error  # the traceback would keep the function's variables in a cycle
     else:
         return returned
     return _left(attempt, error)

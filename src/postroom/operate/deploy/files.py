@@ -13,7 +13,8 @@ def deployment_files(
     user: str | None,
     name: str | None,
     pool: Sequence[str],
-    grace: float,
+    grace: float | None,
+    is_worker: bool,
     image: str | None,
     namespace: str | None,
 ) -> str:
@@ -23,6 +24,8 @@ def deployment_files(
         from . import kubernetes
 
         # A container's user may have no name, which getpass would refuse.
-        return kubernetes.text(plan(app, "nobody", name, pool, grace, with_secrets=True), image, namespace)
-    text: str = import_module(f".{program}", __package__).text(plan(app, user, name, pool, grace))
+        in_pods = plan(app, "nobody", name, pool, grace, with_secrets=True, is_worker=is_worker)
+        return kubernetes.text(in_pods, image, namespace)
+    on_server = plan(app, user, name, pool, grace, is_worker=is_worker)
+    text: str = import_module(f".{program}", __package__).text(on_server)
     return text

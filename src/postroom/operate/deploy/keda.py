@@ -21,16 +21,18 @@ def asks_database() -> bool:
     return broker().backlog_query([]) is not None
 
 
-def scaler(deployment: str, secret: str, consumer: str, queues: list[str], pool: list[str], url: str) -> Manifest:
+def scaler(deployment: str, secret: str, consumer: str, queues: list[str], target: int, url: str) -> Manifest:
     """Returns the ScaledObject of a Deployment. ``consumer`` is its key in the exporter's page at ``url``, and
-    ``pool`` has the flags that size it."""
-    target = str(_at_once(queues, pool))
+    ``target`` the backlog that calls for one replica."""
     trigger: dict[str, Any]
     if (query := broker().backlog_query(queues)) is not None:
-        metadata = {"targetQueryValue": target, "query": query}
+        metadata = {"targetQueryValue": str(target), "query": query}
         trigger = {"type": "postgresql", "metadata": metadata, "authenticationRef": {"name": secret}}
     else:
-        trigger = {"type": "metrics-api", "metadata": {"targetValue": target, "url": url, "valueLocation": consumer}}
+        trigger = {
+            "type": "metrics-api",
+            "metadata": {"targetValue": str(target), "url": url, "valueLocation": consumer},
+        }
     spec = {
         "scaleTargetRef": {"name": deployment},
         "minReplicaCount": 1,
@@ -58,9 +60,9 @@ def authentication(secret: str) -> Manifest:
     return manifest(API, "TriggerAuthentication", secret, {"secretTargetRef": [reference]})
 
 
-def _at_once(queues: list[str], pool: list[str]) -> int:
+def at_once(queues: list[str], pool: list[str]) -> int:
     """Returns how many events one replica is sure to run at a time. With a larger target, the scaler would remove
-    replicas whose events are still running."""
+    replicas whose events are still running. ``pool`` has the flags that size it."""
     if pool:
         return math.prod(int(flag.partition("=")[2]) for flag in pool)
     assignments = [registry.assignments()[queue] for queue in queues]

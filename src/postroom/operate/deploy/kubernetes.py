@@ -25,6 +25,7 @@ LIVE_PORT: Final = 8001
 MAIL_PORT: Final = 8024
 SECRETS_FOLDER: Final = "/run/secrets/postroom"
 SECRETS_KEY: Final = "secrets"
+WORKER_LIMITS: Final = {"cpu": "2", "memory": "2Gi"}  # without them, it would size itself for the whole node
 
 
 def text(plan: Plan, image: str | None, namespace: str | None) -> str:
@@ -33,7 +34,7 @@ def text(plan: Plan, image: str | None, namespace: str | None) -> str:
         raise SettingsError(
             "the broker is a SQLite file, which pods on several nodes cannot share, and by which KEDA cannot scale."
             " Name the broker of production with --broker postgresql://… or amqp://…. To keep SQLite, run"
-            " `postroom process_queue --all` as a second container in your application's only pod, with the file's"
+            " `postroom worker` as a second container in your application's only pod, with the file's"
             " folder on a local volume"
         )
     if namespace is None and not keda.asks_database():
@@ -105,10 +106,15 @@ class Pods:
         command.append(f"--health={ALL_INTERFACES}:{HEALTH_PORT}")
         deployment = self._deployment(name, command, HEALTH_PORT, "/healthz")
         del deployment["spec"]["replicas"]  # or each apply would undo the scaler's work
+        sizes_itself = plan.is_worker and not (shared and plan.pool)
+        if sizes_itself:
+            deployment["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"] = dict(WORKER_LIMITS)
         backlog_url = f"http://{self._named('metrics')}.{self._namespace}.svc:{METRICS_PORT}/backlog"
-        scaler = keda.scaler(self._named(name), self.name, name, queues, plan.pool if shared else [], backlog_url)
+        target = keda.at_once(queues, plan.pool if shared else [])
+        scaler = keda.scaler(self._named(name), self.name, name, queues, target, backlog_url)
+        about_size = "# The worker sizes itself within the container's limits.\n" if sizes_itself else ""
         return [
-            self._about_grace(queues) + as_yaml(deployment, self._namespace),
+            self._about_grace(queues) + about_size + as_yaml(deployment, self._namespace),
             keda.about_zero(queues) + as_yaml(scaler, self._namespace),
         ]
 

@@ -11,9 +11,10 @@ from pathlib import Path
 
 from msgspec import Struct, structs
 
-from postroom.base.settings import DEFAULT_GRACE, Settings
+from postroom.base.settings import Settings, default_grace
 from postroom.base.url import masked
 from postroom.core.queues import registry
+from postroom.core.queues.grace import needed_grace
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, SettingsError
@@ -68,7 +69,8 @@ class Plan(Programs):
     ``name``: the beginning of all names, so that several applications can run on one server. ``user``: the owner of
     the processes. ``shared``: whether there are queues that share a process. ``dedicated``: the queues that have
     their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events. ``pool``: the flags
-    that size the consumer of the shared queues. ``grace``: the grace period of all consumers."""
+    that size the consumer of the shared queues. ``grace``: the grace period of all consumers. ``is_worker``:
+    whether they are ``postroom worker``, and not ``process_queue``."""
 
     user: str
     shared: bool
@@ -77,6 +79,7 @@ class Plan(Programs):
     live: bool
     pool: list[str]
     grace: float
+    is_worker: bool
 
     @property
     def stop_timeout(self) -> int:
@@ -87,10 +90,12 @@ class Plan(Programs):
         return [*self.command, *([] if self.app else ["postroom"]), *words, *self.app]
 
     def consumer(self, which: str) -> list[str]:
-        """Returns the command line that runs ``process_queue``. ``which`` is the flag that selects the queues; only
+        """Returns the command line that runs a consumer. ``which`` is the flag that selects the queues; only
         ``--shared`` gets the flags of ``pool``."""
         grace = f"--grace={self.grace:g}"  # without it, Celery's tasks would run until the consumer is killed
         verb = ["postroom", "process_queue"] if self.shadowed else ["process_queue"]
+        if self.is_worker:
+            verb = ["worker"] if self.app else ["postroom", "worker"]
         return [*self.command, *verb, *self.app, grace, which, *(self.pool if which == "--shared" else [])]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
@@ -124,8 +129,9 @@ def plan(
     user: str | None = None,
     name: str | None = None,
     pool: Sequence[str] = (),
-    grace: float = DEFAULT_GRACE,
+    grace: float | None = None,
     with_secrets: bool = False,
+    is_worker: bool = False,
 ) -> Plan:
     """Imports the application and reads its queues and settings. ``user``: the owner of the processes, by default the
     current one. ``name``: what names begin with after ``postroom-``; by default the namespace, or the name of the
@@ -174,7 +180,8 @@ def plan(
         outbox=any(source.used for source in sources()),
         live=current.live_secret is not None,
         pool=list(pool),
-        grace=grace,
+        grace=max(default_grace(is_worker), needed_grace()) if grace is None else grace,
+        is_worker=is_worker,
     )
     for value in [*made.command, *made.app, made.directory, made.user, *made.environment.values(), *made.written]:
         if not value.isprintable() or '"' in value or "'" in value:

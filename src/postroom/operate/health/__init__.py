@@ -33,6 +33,7 @@ __all__ = [
     "diagnose_password_in_url",
     "diagnose_secrets_file",
     "figures_of_listed_queue",
+    "held_back",
     "kubernetes_label",
     "latest_attempt_of_schedule",
     "list_queues",
@@ -50,6 +51,7 @@ __all__ = [
 if TYPE_CHECKING:
     from .alerts import send_alerts
     from .backlog import SHARED_CONSUMER, backlog_as_json, kubernetes_label, queues_by_consumer
+    from .bottlenecks import held_back
     from .delayed import DELAYED_SAMPLE_SIZE, DelayedCounter, DelayedCounts
     from .doctor import (
         diagnose_application,
@@ -83,6 +85,7 @@ else:
         {
             ".alerts": ("send_alerts",),
             ".backlog": ("SHARED_CONSUMER", "backlog_as_json", "kubernetes_label", "queues_by_consumer"),
+            ".bottlenecks": ("held_back",),
             ".delayed": ("DELAYED_SAMPLE_SIZE", "DelayedCounter", "DelayedCounts"),
             ".doctor": (
                 "diagnose_application",

@@ -29,7 +29,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
         case CheckState.PAUSED:
             return f"it is paused, {waiting} waiting", f"postroom resume {queue}"
         case CheckState.NO_CONSUMERS:
-            return f"nobody consumes it, {waiting} waiting", f"postroom process_queue --queue {queue}"
+            return f"nobody consumes it, {waiting} waiting", f"postroom worker {queue}"
         case CheckState.DEAD_LETTERS:
             limit_note = f", above the limit of {bounds.dead:,}" if bounds.dead else ""
             return f"{counted(seen.dead, 'dead letter')}{limit_note}", f"postroom dead list {queue}"
@@ -37,7 +37,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             burst = judgement.state is CheckState.BACKLOG_BURST
             limit = (bounds.burst if burst else bounds.steady)[judgement.level is Level.CRITICAL]
             when = "in a burst" if burst else f"not emptied for {bounds.steady_after:,.0f} s"
-            more = f"postroom process_queue --queue {queue}"
+            more = f"postroom worker {queue}"
             return f"{waiting} waiting need about {seconds} to clear, above {limit:,.0f} s ({when})", more
         case CheckState.FAILING:
             failures = always_failing(seen.failures)

@@ -155,7 +155,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
     severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
-        return level(about, what, "postroom process_queue: consumers publish it; if one runs, its log says why not")
+        return level(about, what, "postroom worker: consumers publish it; if one runs, its log says why not")
     if outbox.relays == 0:
         start = "postroom relay, under your supervisor (postroom deploy prints it); postroom run has one"
         return level(about, f"{what}; no relay runs, so events of a killed process are not published", start)

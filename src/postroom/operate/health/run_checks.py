@@ -144,7 +144,7 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
         return [Problem(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
     if state.figures is None:
         what = "it does not exist in the broker, so nobody consumes it"
-        command = f"postroom process_queue --queue {state.queue}"
+        command = f"postroom worker {state.queue}"
         return [Problem(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
     at_work = [each for each in state.reports if not each.stopping]
     stopping = [each for each in state.reports if each.stopping]

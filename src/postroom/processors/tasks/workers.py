@@ -18,6 +18,7 @@ from postroom import (
     NeedsNewerCode,
     Retry,
     RetryRule,
+    ShuttingDown,
     assign_queue,
     current_event,
     on_buried,
@@ -69,6 +70,7 @@ def run_task(event: TaskCall) -> None:
     task_finished.send_robust(type(task_queue.backend), task_result=result)
 
 
+run_task.is_job = True  # type: ignore[attr-defined]  # so `postroom worker` runs several tasks at a time
 for _each in task_queues.values():
     _options = {name: value for name, value in _each.backend.options.items() if name in WORKER_OPTIONS}
     assign_queue(_each.queue, retry_rules=TaskRetryRules(_each.backend.retry_rules()), **_options)(run_task)
@@ -158,8 +160,9 @@ def _record_failure(
     result: "TaskResult[Any, Any]", error: BaseException, attempt: int, task_queue: TaskQueue
 ) -> None:
     """Stores a failed attempt. The task becomes FAILED and ``task_finished`` is sent if no attempts are left;
-    otherwise it becomes READY. A ``Retry`` without ``max_attempts`` does not count as an attempt."""
-    counted = not isinstance(error, Retry) or error.max_attempts is not None
+    otherwise it becomes READY. A shutdown and a ``Retry`` without ``max_attempts`` do not count as attempts."""
+    is_postponed = isinstance(error, Retry) and error.max_attempts is None
+    counted = not is_postponed and not isinstance(error, ShuttingDown)
     ended = counted and attempt >= _max_attempts(error, task_queue)
     if counted:
         cause = error.__cause__ if isinstance(error, Bury) else None

@@ -62,7 +62,8 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     simulated.publish("plain", *[{"do": "wait", "seconds": 1}] * 300, headers={h.NAME: "import_row"})
     time.sleep(20)
     what = problems(simulated)[CheckState.BACKLOG_BURST].what
-    assert what.endswith("which ended 20 s ago; 200 of the next 200 events are import_row")
+    assert "which ended 20 s ago; 200 of the next 200 events are import_row" in what
+    assert what.endswith("; it has 1 slot, as its worker declares: raise concurrency= or processes= there")
     simulated.publish("plain", {})
     assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
 

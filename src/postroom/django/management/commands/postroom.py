@@ -31,8 +31,8 @@ class Command(BaseCommand):
         parser.add_argument("words", nargs=argparse.REMAINDER, metavar="…", help="the subcommand's own arguments")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Runs the verb with this project as its application; ``process_queue`` and ``run`` replace this process.
-        Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
+        """Runs the verb with this project as its application; ``worker``, ``process_queue`` and ``run`` replace this
+        process. Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
         name, words = options["verb"].replace("-", "_"), _without_options_of_django(options["words"])
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)
@@ -41,7 +41,7 @@ class Command(BaseCommand):
                 raise CommandError(wrong, returncode=2)
             call_command(process_queue.Command(), *words)  # by name, it might be the project's own
             return
-        if name == "run":
+        if name in ("run", "worker"):
             become(name, words)
         with within(options):
             status = main([name, *words] if name == "help" else [name, "--app", DJANGO, *words])

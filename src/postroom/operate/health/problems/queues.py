@@ -44,6 +44,7 @@ from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.attempt import values_of
 from postroom.core.queues import registry
 from postroom.operate.events import AuditEntry
+from postroom.operate.health.bottlenecks import held_back
 from postroom.operate.health.check_texts import occupied_by
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.run_checks import WITHOUT_WORKER_REMEDY, is_abandoned, judged, level_without_worker
@@ -142,6 +143,8 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD * name.total):
         what += f"; {name.events:,} of the next {name.total:,} events are {safe(name.key)}"
         common["name"] = name.key
+    if not occupant and (bottleneck := held_back(reports)):
+        what += f"; {bottleneck}"
     if found.flood:
         command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
     return structs.replace(

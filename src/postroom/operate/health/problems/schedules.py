@@ -97,7 +97,7 @@ def _late(subject: str, queue: str, schedule: str, overdue: float, state: Listed
     if state is not None and state.running is not None:
         because, command = f"its worker is busy or hangs: {how_long(state.running)}", f"postroom running {queue}"
     elif state is not None and not (state.figures and state.figures.consumers):
-        because, command = f"no consumer serves {queue}", f"postroom process_queue --queue {queue}"
+        because, command = f"no consumer serves {queue}", f"postroom worker {queue}"
     else:
         because, command = "no consumer publishes it; they may have older code", "postroom schedule"
     what = f"its schedule ({schedule})" if subject == queue else f"it ({schedule})"

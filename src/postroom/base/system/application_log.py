@@ -1,0 +1,32 @@
+"""Passes a failure that the consumer has already printed to the application's log handlers."""
+
+import logging
+import sys
+from collections.abc import Iterator, Mapping
+
+
+def log_to_application(name: str, level: int, text: str, traceback: str, fields: Mapping[str, object]) -> None:
+    """Gives a record to the handlers of the logger ``name`` and of its parents, except those that would repeat it on
+    the terminal or in Sentry. It bypasses ``Logger.handle``, which Sentry's SDK patches."""
+    logger = logging.getLogger(name)
+    if logger.disabled or not logger.isEnabledFor(level):
+        return
+    # The exception was raised elsewhere. Formatters append ``stack_info``, and Django's mail to ADMINS keeps it.
+    record = logger.makeRecord(name, level, __file__, 0, "%s", (text,), None, extra=fields, sinfo=traceback or None)
+    if logger.filter(record):
+        for handler in _handlers(logger):
+            if level >= handler.level and not _repeats(handler):
+                handler.handle(record)
+
+
+def _handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent if logger.propagate else None
+
+
+def _repeats(handler: logging.Handler) -> bool:
+    if type(handler).__module__.startswith("sentry_sdk."):
+        return True
+    terminal = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return isinstance(handler, logging.StreamHandler) and any(handler.stream is stream for stream in terminal)

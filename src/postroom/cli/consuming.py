@@ -1,0 +1,164 @@
+"""What ``worker`` and ``process_queue`` share: most of their options, and the start of the consumer."""
+
+import os
+import sys
+from typing import TYPE_CHECKING, Any
+
+from postroom.base.settings import default_grace
+from postroom.base.wire.reserved_names import celery_queue
+from postroom.errors import PostroomError
+
+from .app_and_broker import application_for
+from .errors import UsageError
+from .input import add_pool_size, address, pool_flags, seconds, up_to
+
+if TYPE_CHECKING:
+    from postroom.core.consumer.choice import Choice
+
+KILL_AFTER = 8.0
+LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
+
+
+def add_consumer_options(parser: Any, is_worker: bool) -> None:
+    add_pool_size(parser)
+    parser.add_argument(
+        "-c",
+        "--concurrency",
+        metavar="N",
+        type=up_to(256),
+        help="Celery's name for --processes, or the threads of its worker_pool. By default, Celery's queues share a "
+        "pool of worker_concurrency executors, or one for each core",
+    )
+    parser.add_argument(
+        "-l",
+        "--loglevel",
+        type=str.upper,
+        choices=LEVELS,
+        metavar="LEVEL",
+        help="the level of Celery's log: %(choices)s; WARNING by default",
+    )
+    parser.add_argument(
+        "--grace",
+        metavar="SECONDS",
+        type=seconds,
+        help=f"time for running events to finish at shutdown; by default {default_grace(is_worker):g}, "
+        "or unlimited while a Celery task runs",
+    )
+    parser.add_argument(
+        "--kill-after",
+        metavar="SECONDS",
+        type=seconds,
+        help=f"time from an event's timeout or cancellation until its executor may be killed; "
+        f"{KILL_AFTER:g} by default, or --grace if less. A hard_timeout or Celery's time_limit takes precedence",
+    )
+    parser.add_argument(
+        "--no-fork", action="store_true", help="import the application in each executor, instead of forking executors"
+    )
+    parser.add_argument(
+        "--each", action="store_true", help="print a line for each finished event, even if stdout is not a terminal"
+    )
+    parser.add_argument(
+        "--json",
+        action="store_true",
+        help="log one JSON object per line, with time, level and message, and if known queue, event, attempt, "
+        "next_try, logger and exception",
+    )
+    parser.add_argument(
+        "--verbose",
+        action="store_true",
+        help="also log a line for each finished event. Payloads are not logged, but exception messages can quote "
+        "them",
+    )
+    parser.add_argument(
+        "--health",
+        metavar="[HOST:]PORT",
+        type=address,
+        help="serve GET /healthz: 200, or 503 if events have waited for this consumer for a minute and none has "
+        "arrived, or if that check hangs. With --in-process, always 200",
+    )
+    parser.add_argument(
+        "--until-empty",
+        action="store_true",
+        help="exit when nothing is ready or running, or with status 1 if the queues may not be empty",
+    )
+    parser.add_argument(
+        "--in-process",
+        action="store_true",
+        help="run the workers in this process, for debuggers or coverage: without most timeouts, reloading or status "
+        "reports",
+    )
+
+
+def celery_queues(names: str) -> list[str]:
+    """Returns Postroom's names for the value of ``-Q``. Raises UsageError."""
+    queues = [celery_queue(name.strip()) for name in names.split(",") if name.strip()]
+    if not queues:
+        raise UsageError("-Q names no queue: write it as in -Q celery,mail")
+    return queues
+
+
+def run_consumer(args: Any, queues: "Choice", is_worker: bool) -> int:
+    """Runs a consumer, and returns its exit status. With ``--json``, an error that ends it is logged as JSON too."""
+    try:
+        return _run(args, queues, is_worker)
+    except PostroomError as error:
+        if not args.json:
+            raise
+        import logging
+
+        from .log import log_to_stderr
+
+        log_to_stderr(as_json=True)
+        logging.getLogger("postroom").error("%s", error)
+        return 1
+
+
+def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
+    """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
+    sized = bool(pool_flags(args) or args.concurrency)
+    if sized and args.in_process:
+        raise UsageError(
+            "--in-process runs one event at a time, in this process: leave out --processes and --threads"
+        )
+    app = application_for(args)
+    if args.loglevel is not None:
+        os.environ["CELERY_LOG_LEVEL"] = args.loglevel  # Celery passes it to its own processes in this way
+    flags = {} if args.broker is None else {"broker": args.broker}
+    from postroom.base.system.child_processes import hear_signals, restore_python_path
+
+    from .log import log_to_stderr
+
+    hear_signals()
+    style = log_to_stderr(args.json, args.verbose)
+    each = args.each or sys.stdout.isatty()
+    if args.in_process:
+        from postroom.core.consumer import in_process
+        from postroom.core.executor import worker_log
+        from postroom.core.runtime.runtime import current
+        from postroom.operate import load_application
+
+        restore_python_path()
+        workers_log = worker_log.log_to_stderr(style)
+        current().extensions.awaits_startup = True
+        load_application(app)
+        workers_log.imported()
+        return in_process.run(app, queues, flags, each, args.health, args.until_empty)
+    import asyncio
+
+    from postroom.base.policy.startup import PoolFlags
+    from postroom.base.system.container import cores
+    from postroom.core.consumer.consumer import Options, consume
+
+    grace = default_grace(is_worker) if args.grace is None else args.grace
+    kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
+    pool = PoolFlags(args.processes, args.threads, args.concurrency, cores(), is_worker)
+    options = Options(
+        app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
+    )
+    return asyncio.run(consume(options, _watch))
+
+
+async def _watch(*given: Any) -> None:
+    from postroom.operate.health import send_alerts  # imported only if the setting alerts is used
+
+    await send_alerts(*given)

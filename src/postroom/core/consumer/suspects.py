@@ -1,0 +1,50 @@
+"""The events of one queue that may have killed a process, and must therefore run in isolation."""
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from .in_flight import InFlightEvent
+
+RECENT_SECONDS: Final = 30.0
+MAX_REMEMBERED: Final = 1000  # the oldest are forgotten first
+
+
+class Suspects:
+    """Suspects are remembered by id, so they stay suspects when they are redelivered."""
+
+    def __init__(self) -> None:
+        self.groups: deque[list[InFlightEvent]] = deque()  # these wait; each group runs in isolation
+        self.is_expected = False  # a suspect is about to be added to ``groups``
+        self._arrived_at = -math.inf
+        self._ids: dict[str, None] = {}  # the oldest first
+
+    def remember(self, event: InFlightEvent) -> None:
+        self._ids[event.delivery.message.id] = None
+        if len(self._ids) > MAX_REMEMBERED:
+            del self._ids[next(iter(self._ids))]
+
+    def is_remembered(self, event: InFlightEvent) -> bool:
+        return event.delivery.message.id in self._ids
+
+    def forget(self, event: InFlightEvent) -> None:
+        """Forgets a suspect, when it starts in isolation or gets a header that marks it."""
+        self._ids.pop(event.delivery.message.id, None)
+
+    def arrived(self) -> None:
+        self._arrived_at = time.monotonic()
+
+    @property
+    def are_recent(self) -> bool:
+        """Whether suspects have arrived recently. The prefetch is then lower, so that a shutdown can return all of
+        them to the broker in time."""
+        return time.monotonic() < self._arrived_at + RECENT_SECONDS
+
+    def withdraw(self, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Removes and returns the waiting suspects that ``which`` selects."""
+        selected = [event for group in self.groups for event in group if which(event)]
+        remaining = ([event for event in group if not which(event)] for group in self.groups)
+        self.groups = deque(filter(None, remaining))
+        return selected
