@@ -8,6 +8,8 @@ from testbed.cases import BROKERS, CaseParser
 from . import page
 
 BENCHES = {
+    "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, all without options"
+    " (rows: waits, awaits, computes, mixed, idle)",
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "bulk": "compares enqueue_many of a job with queue_json_publish_many",
     "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",

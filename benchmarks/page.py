@@ -21,6 +21,29 @@ SECONDS = "{:.1f} s"
 SHARE = "{:.0%}"
 
 ROWS: dict[str, dict[str, tuple[str, str]]] = {
+    "defaults": {
+        **{
+            f"{what}: {system}": (f"{row}/{system.lower()}/rate", "{:,.1f} / s")
+            for row, what in (
+                ("waits", "a job that waits 1 s"),
+                ("awaits", "a job that awaits 1 s"),
+                ("computes", "a job that computes"),
+                ("mixed", "four that wait to one that computes"),
+            )
+            for system in ("Postroom", "Celery", "Dramatiq", "Taskiq")
+            if (row, system) != ("awaits", "Celery")
+        },
+        **{
+            f"{row}: share of the best fixed size's rate": (f"{row}_to_best_fixed", SHARE)
+            for row in ("waits", "awaits", "computes", "mixed")
+        },
+        **{
+            f"memory under the mixed load: {system}": (f"mixed/{system.lower()}/mb", MEGABYTES)
+            for system in ("Postroom", "Celery", "Dramatiq", "Taskiq")
+        },
+        "idle memory: `postroom worker`": ("idle/postroom/mb", MEGABYTES),
+        "idle memory: `process_queue --all`": ("idle/process_queue/mb", MEGABYTES),
+    },
     "jobs": {
         "the same calls in a plain loop": ("orm/loop/rate", PER_SECOND),
         "the loop with a reset": ("orm/loop with a reset/rate", PER_SECOND),

@@ -8,6 +8,8 @@ from testbed.cases import BROKERS, CaseParser
 SOAKS = {
     "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
     "simulation": "plays such rounds with the real consumer on a virtual clock, where each seed repeats exactly",
+    "ordinary-day": "simulates slow jobs, bursts and deploys: none waits beside a free slot, and none runs twice",
+    "safe-defaults": "runs postroom worker against scarce resources (rows: postgresql, pool, sqlite, memory)",
     "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
     "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
     "alarm": "sets RabbitMQ's memory alarm under load",
@@ -63,7 +65,7 @@ ON_EACH_BROKER = (
 )
 ON_SERVERS = ("deploy", "night")  # these run on each broker that has a server
 DATABASES = ("activity",)  # these run on several databases
-SEEDED = ("chaos", "simulation", "celery-differential")
+SEEDED = ("chaos", "simulation", "ordinary-day", "celery-differential")
 OPTIONS = {"seed": SEEDED, "seconds": (*SEEDED, "night"), "framework": ("chaos",), "database": DATABASES}
 """The options that only some cases take, with these cases."""
 

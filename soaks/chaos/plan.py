@@ -39,7 +39,8 @@ class Plan(Struct):
     through PgBouncer. Half of the rounds have ``flows`` beside their workloads. Some consumers have shared ``pools``,
     and the ``unforked`` ones import the application in each executor. Some rounds have a schedule, which is due
     ``every`` so many seconds, and some an entry of Celery's ``beat`` schedule. ``options`` are further flags of
-    consumers. With ``on_buried``, the application has such a hook, which takes so many seconds.
+    consumers, and the ``workers`` among them run ``postroom worker``. With ``on_buried``, the application has such a
+    hook, which takes so many seconds.
 
     ``pause`` is the seconds between a publisher's first steps. It grows, so that a long outage does not leave a
     backlog of minutes. ``margin`` is the seconds within which an undisturbed process has told the broker what it did,
@@ -57,6 +58,7 @@ class Plan(Struct):
     flows: FlowLoad | None = None
     pools: dict[str, Pool] = {}
     unforked: list[str] = []
+    workers: list[str] = []
     framework: str = "django"
     every: float | None = None
     beat: float | None = None
@@ -88,10 +90,15 @@ class Plan(Struct):
     def grace(self, consumer: str) -> float:
         """Returns the seconds that running events get when this consumer is stopped."""
         flags = self.flags(consumer)
-        return float(flags[flags.index("--grace") + 1]) if "--grace" in flags else 8.0
+        if "--grace" in flags:
+            return float(flags[flags.index("--grace") + 1])
+        return 25.0 if consumer in self.workers else 8.0
+
+    def command(self, consumer: str) -> list[str]:
+        return ["worker"] if consumer in self.workers else ["process_queue", "--all"]
 
     def flags(self, consumer: str) -> list[str]:
-        """Returns the options of ``process_queue`` that were drawn for this consumer."""
+        """Returns the options that were drawn for this consumer."""
         pool = self.pools.get(consumer)
         size = [] if pool is None else ["--processes", str(pool.processes), "--threads", str(pool.threads)]
         return size + ["--no-fork"] * (consumer in self.unforked) + self.options.get(consumer, [])
@@ -142,6 +149,7 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
         workload.awaited = is_awaited
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)
+    plan.workers = [node for node in plan.consumers if Random(f"{seed} worker {node}").random() < 0.4]
     # A generator of its own, so that the rest of a plan is the same with each framework.
     plan.framework = framework or Random(f"{seed} framework 50").choice(("django", *FRAMEWORKS))
     if (plan.framework, plan.database) == ("async-sqlalchemy", "mariadb"):  # no async driver is installed

@@ -401,6 +401,8 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
     """Whether the fault may have kept the outcome of this run from the broker."""
     if run.node not in fault.nodes or (fault.harm is Harm.KILL_EXECUTOR and run.pid != fault.pid):
         return False
+    if _is_our_kill_of_another(round, fault, event):
+        return False
     has_ended_it = fault.harm is Harm.KILL_EXECUTOR and run.outcome == "killed"  # however long it was silent
     if fault.at > _outcome_stored(round, run.node, run) and not has_ended_it:
         return False
@@ -410,7 +412,8 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
         case Harm.KILL_EXECUTOR:  # ``Event.done`` outlives it
             return not (event.workload.batch_size and run.outcome == "done")
         case Harm.STOP:  # its grace was over
-            return run.outcome == "killed" and run.at < fault.until and fault.at < run.until + round.plan.margin
+            was_cut_off = run.outcome == "killed" or run.error.startswith(("ShuttingDown", "CancelledError"))
+            return was_cut_off and run.at < fault.until and fault.at < run.until + round.plan.margin
         case Harm.DISCONNECT | Harm.SILENCE | Harm.EXPIRE | Harm.REWIND:
             # The run may begin after the fault, because executors get their events in lists.
             return event.publish.at < fault.until
@@ -450,6 +453,14 @@ def _is_reported(round: Round, fault: Fault, event: Event) -> bool:
         if any(fault.at < end.until and end.at < reported for end in ends):
             return False
     return True
+
+
+def _is_our_kill_of_another(round: Round, fault: Fault, event: Event) -> bool:
+    """Whether the fault is the kill of another overdue event that has no ``hard_timeout``. The user has not asked for
+    that kill, so it must wait for this event."""
+    if fault.name != HARD_TIMEOUT or fault.how == event.id:
+        return False
+    return not any(overdue.id == fault.how and overdue.publish.hard_timeout for overdue in round.events)
 
 
 def _spares_a_task(fault: Fault, event: Event) -> bool:

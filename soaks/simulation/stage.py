@@ -41,7 +41,7 @@ class SimulatedStage(Stage):
         self._observing.database.create_tables()
 
     def start(self, node: str) -> None:
-        consumer = ("postroom", "process_queue", "--all", "--app", f"{APP}.workers", *self.plan.flags(node))
+        consumer = ("postroom", *self.plan.command(node), "--app", f"{APP}.workers", *self.plan.flags(node))
         program = consumer if node in self.plan.consumers else (f"{APP}.publisher",)
         self._nodes[node] = self.machine.start(node, *program, CHAOS_NODE=node)
         self.history.write(Started(time.monotonic(), node, str(Path(postroom.__file__).parent)))

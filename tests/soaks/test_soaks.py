@@ -12,12 +12,12 @@ from testbed.result import Result
 
 pytestmark = pytest.mark.slow  # shorter tests look at most of what they do
 
-SOAKS = [case for case in ALL_SOAKS if case not in ("chaos", "simulation")]  # these have files of their own
+SOAKS = [case for case in ALL_SOAKS if case not in ("chaos", "simulation", "ordinary-day")]  # tested in other files
 OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATABASES]
 ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in", "releases")]
-OF_CELERY = ("celery", "celery-kills")
+ON_POSTGRESQL = ("celery", "celery-kills", "safe-defaults")
 OF_RABBITMQ = [
-    case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, *OF_CELERY, "markdown-hostile")
+    case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, *ON_POSTGRESQL, "markdown-hostile")
 ]
 ON_NODES_OF_THEIR_OWN = ("broker-restarts", "cluster-kill")
 
@@ -48,8 +48,8 @@ class TestOnPostgreSQL:
     def test_short_form_holds(self, case: str) -> None:
         holds(case, broker="postgresql")
 
-    @pytest.mark.parametrize("case", OF_CELERY)
-    def test_short_form_with_celery_holds(self, case: str) -> None:
+    @pytest.mark.parametrize("case", ON_POSTGRESQL)
+    def test_short_form_without_a_choice_of_broker_holds(self, case: str) -> None:
         holds(case)
 
 

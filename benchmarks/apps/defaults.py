@@ -1,0 +1,72 @@
+"""Three jobs, declared as the quick start of the system in ``SYSTEM`` says. Each records its beginning and its end.
+
+``python -m benchmarks.apps.defaults NAME …`` enqueues a call for each name."""
+
+import asyncio
+import os
+import sys
+import time
+
+from testbed.apps.record import record
+
+SYSTEM, URL = os.environ["SYSTEM"], os.environ["POSTROOM_BROKER"]
+TURNS = 2_000_000
+
+
+def waits() -> None:
+    began = time.monotonic()
+    time.sleep(1)
+    record(f"{began} {time.monotonic()}")
+
+
+async def awaits() -> None:
+    began = time.monotonic()
+    await asyncio.sleep(1)
+    record(f"{began} {time.monotonic()}")
+
+
+def computes() -> None:
+    began = time.monotonic()
+    sum(number * number for number in range(TURNS))
+    record(f"{began} {time.monotonic()}")
+
+
+FUNCTIONS = {function.__name__: function for function in (waits, awaits, computes)}
+
+if SYSTEM == "postroom":
+    import postroom
+
+    senders = {name: postroom.job(name)(function).enqueue for name, function in FUNCTIONS.items()}
+elif SYSTEM == "celery":
+    from celery import Celery
+
+    app = Celery(broker=URL)
+    senders = {name: app.task(name=name)(FUNCTIONS[name]).delay for name in ("waits", "computes")}
+elif SYSTEM == "dramatiq":
+    import dramatiq
+    from dramatiq.brokers.rabbitmq import RabbitmqBroker
+    from dramatiq.middleware import AsyncIO
+
+    dramatiq.set_broker(RabbitmqBroker(url=URL, confirm_delivery=True))
+    dramatiq.get_broker().add_middleware(AsyncIO())
+    senders = {name: dramatiq.actor(function).send for name, function in FUNCTIONS.items()}
+else:
+    from taskiq_aio_pika import AioPikaBroker
+
+    broker = AioPikaBroker(URL)
+    senders = {name: broker.task(task_name=name)(function).kiq for name, function in FUNCTIONS.items()}
+
+
+async def send_to_taskiq(names: list[str]) -> None:
+    await broker.startup()
+    for name in names:
+        await senders[name]()
+    await broker.shutdown()
+
+
+if __name__ == "__main__":
+    if SYSTEM == "taskiq":
+        asyncio.run(send_to_taskiq(sys.argv[1:]))
+    else:
+        for name in sys.argv[1:]:
+            senders[name]()

@@ -1,0 +1,77 @@
+"""The plan of a day, which depends only on its seed."""
+
+import math
+from random import Random
+
+from msgspec import Struct
+
+PERIOD = 20.0
+"""The seconds between two times of the schedules."""
+
+
+class Call(Struct):
+    """A job that is enqueued ``at`` so many seconds into the day, and takes so many ``seconds``."""
+
+    at: float
+    queue: str
+    seconds: float
+
+
+class Command(Struct):
+    """How a consumer is started. A size of 0 means that no flag gives one."""
+
+    is_worker: bool
+    processes: int = 0
+    threads: int = 0
+
+    @property
+    def words(self) -> list[str]:
+        size = ["--processes", str(self.processes), "--threads", str(self.threads)] if self.threads else []
+        return [*(["worker"] if self.is_worker else ["process_queue", "--all"]), *size]
+
+    @property
+    def grace(self) -> float:
+        return 25.0 if self.is_worker else 8.0
+
+
+class Plan(Struct):
+    """``deploys`` are the times at which the consumers are replaced, one after the other."""
+
+    seconds: float
+    commands: list[Command]
+    calls: list[Call]
+    deploys: list[float]
+
+
+COMMANDS = (Command(True), Command(True), Command(False), Command(False, 1, 3), Command(False, 2, 2))
+
+
+def draw(seed: int, short: bool) -> Plan:
+    chance = Random(f"{seed} ordinary day")
+    day, longest = (120.0, 60.0) if short else (600.0, 1200.0)
+    durations = {
+        "count": (0.01, 0.05),
+        "mail": (0.3, 5.0),
+        "fetch": (0.3, 5.0),
+        "render": (0.02, 0.5),
+        "flaky": (0.1, 2.0),
+        "serial": (0.01, 1.0),
+    }
+
+    def between(least: float, most: float) -> float:
+        return math.exp(chance.uniform(math.log(least), math.log(most)))
+
+    calls = []
+    for queue, (least, most) in durations.items():
+        times = [chance.uniform(0, day) for _ in range(int(day / 15))]
+        for _ in range(chance.choice((0, 1, 1, 2))):
+            times += [chance.uniform(0, day)] * chance.choice((10, 30, 60))
+        calls += [Call(at, queue, between(least, most)) for at in times]
+    calls += [Call(chance.uniform(0, day), "report", between(20, longest)) for _ in range(chance.randint(1, 5))]
+    calls += [Call(chance.uniform(0, day), "hang", math.inf) for _ in range(chance.randint(0, 3))]
+    return Plan(
+        seconds=day,
+        commands=[chance.choice(COMMANDS) for _ in range(chance.choice((1, 2, 2, 3)))],
+        calls=sorted(calls, key=lambda call: call.at),
+        deploys=sorted(chance.uniform(0, day) for _ in range(chance.choice((0, 1, 2)))),
+    )
