@@ -41,9 +41,9 @@ failure, and 2 for wrong usage; [`check`](#check) has its own."""
 
 # Links are of no use in a terminal, so the help texts have none.
 SEE_ALSO = {
-    "[consumers](../how-to/consumers.md)": ["process_queue", "run"],
-    "[time limits](../concepts.md#time-limits)": ["process_queue"],
-    "[coming from Celery](../migrate/celery.md)": ["process_queue", "move"],
+    "[consumers](../how-to/consumers.md)": ["worker", "process_queue", "run"],
+    "[time limits](../concepts.md#time-limits)": ["worker", "process_queue"],
+    "[coming from Celery](../migrate/celery.md)": ["worker", "process_queue", "move"],
     "[settings](settings.md)": ["run", "live"],
     "[the relay](../how-to/transactions.md#the-relay)": ["relay"],
     "[live pages](../how-to/live-pages.md)": ["live"],

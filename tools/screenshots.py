@@ -35,7 +35,7 @@ def main() -> None:
     with scene("sqlite") as here, sync_playwright() as playwright:
         (port,) = free_ports(1)
         command = ("-m", "postroom")
-        here.start(*command, "process_queue", "--all", "--app", APP, POSTROOM_RELEASE="v2.15.0")
+        here.start(*command, "worker", "--app", APP, POSTROOM_RELEASE="v2.15.0")
         here.start("-c", f"import {APP} as shop; shop.sell()")
         time.sleep(30 * args.minutes)
         here.start(*command, "pause", "send_sms", "--reason", "the provider is down", "--app", APP)

@@ -2,7 +2,7 @@
 
 pip install fastapi uvicorn postroom
 uvicorn fastapi_app:app
-postroom process_queue --app fastapi_app --all
+postroom worker --app fastapi_app
 """
 
 from fastapi import FastAPI

@@ -4,8 +4,8 @@
   adds to one that is there. Any other ``python`` is a snippet: all snippets of a page are run together at its end.
   ``html`` that begins with ``<!-- path.html -->`` is a file too.
 - ``console``: after ``$`` a command; what follows is what it prints, ``…`` standing for anything. ``export`` and
-  ``cd`` last. ``process_queue`` (except with ``--until-empty``) and ``relay`` go on in the background, in terminals
-  of their own. A block that does not begin with ``$`` is what the one that was started last prints next; ``^C``
+  ``cd`` last. Consumers (except with ``--until-empty``) and ``relay`` go on in the background, in terminals of their
+  own. A block that does not begin with ``$`` is what the one that was started last prints next; ``^C``
   interrupts it.
 """
 
@@ -23,7 +23,7 @@ from testbed.waiting import PATIENCE
 
 from .pages import Block
 
-_GOES_ON = re.compile(r" process_queue\b(?!.* --until-empty)| relay\b(?! --create-tables)")
+_GOES_ON = re.compile(r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)")
 _FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?\n")
 _LOOKS = (
     "cat ",

@@ -58,7 +58,7 @@ class Site:
         (port,) = free_ports(1)
         self.address = f"http://localhost:{port}"
         self._log = (folder / "log").open("w")
-        self._running = [self._start("runserver", "--noreload", str(port)), self._start("process_queue", "--all")]
+        self._running = [self._start("runserver", "--noreload", str(port)), self._start("postroom", "worker")]
 
     def _start(self, *words: str) -> "subprocess.Popen[bytes]":
         command = [sys.executable, "manage.py", *words]
