@@ -136,7 +136,7 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
             continue  # wrapped within an address
         # Some phones do not start a new line for the attribution, so the sender's text may precede it.
         start = max((each.start() for each in _ATTRIBUTION_START.finditer(line)), default=0)
-        whole = first == last or len(line) >= _MIN_WRAPPED_LENGTH
+        whole = first == last or len(line) >= _MIN_WRAPPED_LENGTH or line.endswith(" <")
         if whole and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted):
             found = first, lines[first][: lines[first].rfind(line[start : start + 6])].rstrip("*- ") if start else ""
     return found

@@ -16,6 +16,7 @@ _ATTRIBUTION_TAIL = re.compile(rf">+(?::$|,? ?(?:\w{{1,3}} )?(?:{WROTE.pattern})
 _END_OF_LINK = re.compile(r" ?\S{0,200}[=/]\S{0,200}\)(?: >)?")
 _UNSUBSCRIBE_FOOTER = re.compile(r"[^>].{0,200}://\S{0,200}unsubscribe")  # the end of an unquoted notification
 _AUTHOR_TAG = re.compile(r"(?:\[|(?=\w+> ))(\w+)[]>]:? .")  # "[Ada] Yes" or "Ada> Yes"
+_TITLE_BETWEEN_RULES = re.compile(r"-{8} [^-]{1,40} -{8}")  # Samsung's separator, in any language
 _LITERAL_GREATER_THAN = re.compile(r">=?\s?\d|>>> ")
 """Matches a leading ">" that is no quote, as in ">100 pieces" or in text pasted from Python's prompt."""
 
@@ -120,7 +121,9 @@ def _starts_earlier_mail(lines: list[Line], texts: list[str], number: int, subje
 
 def _include_separator(texts: list[str], number: int) -> int:
     """Returns the start of an earlier mail at line ``number``, moved up to include the blank lines, horizontal rules
-    and "Original Message" directly above it."""
+    and a title such as "Original Message" directly above it."""
+    if number and _TITLE_BETWEEN_RULES.fullmatch(texts[number - 1]):
+        number -= 1
     above = (at for at in range(number - 1, -1, -1) if texts[at] and not HORIZONTAL_RULE.fullmatch(texts[at][:100]))
     return next((at + 1 for at in above if normalize_line(texts[at]) != "Original Message"), 0)
 
