@@ -2,6 +2,7 @@
 
 import importlib
 import sys
+from types import ModuleType
 
 from testbed.cases import BROKERS, CaseParser
 
@@ -70,6 +71,11 @@ OPTIONS = {"seed": SEEDED, "seconds": (*SEEDED, "night"), "framework": ("chaos",
 """The options that only some cases take, with these cases."""
 
 
+def module_of(case: str) -> ModuleType:
+    name = case.replace("-", "_")
+    return importlib.import_module(f"soaks.{name}.soak" if case in SEEDED else f"soaks.{name}")
+
+
 def main() -> int:
     parser = CaseParser("soaks", SOAKS)
     parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
@@ -81,8 +87,7 @@ def main() -> int:
     for option in given:
         if args.case not in OPTIONS[option]:
             parser.error(f"the case {args.case} has no --{option}")
-    name = args.case.replace("-", "_")
-    module = importlib.import_module(f"soaks.{name}.soak" if args.case in SEEDED else f"soaks.{name}")
+    module = module_of(args.case)
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
     if args.case == "night" and args.broker is None:
         brokers = ()  # one run uses both brokers at once

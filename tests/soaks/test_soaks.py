@@ -1,11 +1,8 @@
 """Every soak in its short form. The long ones: ``make soak CASE=…``."""
 
-import importlib
-from types import ModuleType
-
 import pytest
 
-from soaks.__main__ import DATABASES, ON_EACH_BROKER, ON_SERVERS
+from soaks.__main__ import DATABASES, ON_EACH_BROKER, ON_SERVERS, module_of
 from soaks.__main__ import SOAKS as ALL_SOAKS
 from testbed.installed import require_program
 from testbed.result import Result
@@ -87,6 +84,5 @@ class TestOnDatabases:
 def holds(case: str, **options: object) -> None:
     if case == "deploy":
         require_program("prometheus", "prometheus")
-    module: ModuleType = importlib.import_module(f"soaks.{case.replace('-', '_')}")
-    result: Result = module.run(short=True, **options)
+    result: Result = module_of(case).run(short=True, **options)
     assert result.held, result.line()
