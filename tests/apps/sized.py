@@ -81,6 +81,12 @@ def throttled() -> None:
         at_partner.pop()
 
 
+@job("blocked")
+def blocked() -> None:
+    with noted():
+        time.sleep(100)
+
+
 @job("hangs", timeout=1, max_attempts=1)
 def hangs() -> None:
     while True:

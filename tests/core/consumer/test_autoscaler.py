@@ -1,5 +1,6 @@
 """``postroom worker`` sizes itself, and is good to slow jobs. The simulated machine has two cores."""
 
+import signal
 import time
 from itertools import accumulate
 
@@ -72,6 +73,17 @@ def test_an_idle_process_is_released(simulated):
     assert bottleneck(simulated, "computes") == ""
 
 
+def test_after_a_reload_new_jobs_do_not_wait_for_those_of_the_old_code(simulated):
+    simulated.publish("waits", *[{"seconds": 200}] * 8)
+    worker = start(simulated)
+    simulated.until(lambda: len(simulated.ns("begin")) == 8)
+    worker.send_signal(signal.SIGHUP)
+    time.sleep(3)
+    backlog(simulated, "waits", 40)
+    time.sleep(6)
+    assert len(simulated.ns()) == 40
+
+
 def test_large_jobs_stay_within_the_memory(simulated):
     kernel = simulated.machine.kernel
     kernel.memory = 1_500_000_000
@@ -126,6 +138,15 @@ def test_a_deploy_interrupts_a_job_after_25_seconds_and_counts_no_attempt(simula
     start(simulated)
     time.sleep(3)
     assert [effect["attempt"] for effect in simulated.effects("begin")] == [1, 1]
+
+
+def test_a_shutdown_names_a_job_that_could_not_clean_up(simulated):
+    (event,) = simulated.publish("blocked", {})
+    worker = start(simulated)
+    simulated.until(lambda: simulated.ns("begin"))
+    assert simulated.stop(worker) == 0
+    assert f"blocked in a call: blocked {event}" in simulated.log()
+    assert simulated.broker.figures("blocked").ready == 1
 
 
 def test_a_full_pool_leaves_other_queues_to_another_consumer(simulated):

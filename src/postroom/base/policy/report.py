@@ -32,6 +32,7 @@ class Bottleneck(StrEnum):
     CORES = "cores"
     MEMORY = "memory"
     CONNECTIONS = "connections"
+    SQLITE = "sqlite"
     CONNECTION_POOL = "connection pool"
     FAILURES = "failures"
 

@@ -67,6 +67,7 @@ class Resources(Struct, kw_only=True):
     """The bytes that are available, plus those that running jobs use."""
     connections: int | None = None
     """How many jobs may use the database at a time."""
+    database_bottleneck: Bottleneck = Bottleneck.CONNECTIONS
     plain_pool: int | None = None
     async_pool: int | None = None
     """The sizes of the connection pools in each process."""
@@ -111,7 +112,7 @@ def sizes(demands: Mapping[str, Demand], resources: Resources) -> dict[str, Size
             wanted[name],
             (each_by_cpu * resources.cores, Bottleneck.CORES),
             (each_by_pool * resources.cores, Bottleneck.CONNECTION_POOL),
-            (_whole(by_server[name]), Bottleneck.CONNECTIONS),
+            (_whole(by_server[name]), resources.database_bottleneck),
             (_whole(by_memory[name]), Bottleneck.MEMORY),
         ]
         total, bottleneck = min(limits, key=lambda limit: limit[0])

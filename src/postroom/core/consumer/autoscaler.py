@@ -86,6 +86,8 @@ class Autoscaler:
         self._members = members
         self._database = database
         self._resources = Resources(cores=size.processes)
+        if database is DatabaseKind.SQLITE:
+            self._resources.database_bottleneck = Bottleneck.SQLITE
         self._meters: dict[ExecutorProcess, UsageMeter] = {}
         self._profiles: dict[str, QueueProfile] = {}
         self._measured_at = self._needed_at = time.monotonic()

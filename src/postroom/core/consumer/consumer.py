@@ -342,6 +342,9 @@ class Consumer:
             for executor in busy:
                 executor.interrupt_for_shutdown()  # it is raised only once, but a flow may have begun another step
             await asyncio.sleep(0.05)
+        if blocked := self._running():
+            text = "killed before their cleanup has ended, perhaps because they are blocked in a call: %s"
+            log.warning(text, in_short(blocked))
 
     def _is_awaited(self, executor: ExecutorProcess) -> bool:
         """Returns whether the shutdown waits for this executor without a deadline: no grace period was given, and it
@@ -350,12 +353,13 @@ class Consumer:
         return self._options.grace is None and any(queue.policy.delays_shutdown for queue in queues)
 
     def _running(self) -> list[str]:
-        """Returns the queue and id of each running event, for the log."""
+        """Returns the queue and id of each running event, for the log. An overdue one has failed already."""
         return [
             name(event.delivery)
             for executor in self._executors.all
-            for each in executor.workload.running()
-            for event in each
+            for events in executor.workload.running()
+            if executor.workload.overdue.isdisjoint(events)
+            for event in events
         ]
 
 

@@ -111,7 +111,8 @@ class Deliveries:
             return
         wanted, had = queue.wanted(), queue.prefetch
         ordered = queue.order is not None
-        exact = ordered or (had or 0) < min(wanted, queue.slots + len(queue.orphans))  # or a slot would stay idle
+        needed = queue.slots + len(queue.orphans) + queue.with_old_code  # or a slot would stay idle
+        exact = ordered or (had or 0) < min(wanted, needed)
         if had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had):
             queue.prefetch = wanted
             self.session.subscribe(

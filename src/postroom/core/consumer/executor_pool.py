@@ -206,9 +206,10 @@ class ExecutorPool:
             queue.declaration = declaration
         dispatcher = Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
         for queue in queues:
-            queue.bottleneck = self._size.bottleneck(queue.declaration)
+            queue.bottleneck, queue.with_old_code = self._size.bottleneck(queue.declaration), 0
             if self._size.adapts and is_elastic(queue.declaration):
                 dispatcher.bounds[queue.name] = Bounds(self._size.processes, 1, 1)  # until ``_resize``
+                self._timers.at("check", CHECK_INTERVAL, self._check_executors)
         return dispatcher
 
     def serve(self) -> None:
@@ -420,9 +421,8 @@ class ExecutorPool:
         for queue in self._dispatcher.queues if self._deliveries.yielded else ():
             if queue in self._deliveries.yielded and not self._dispatcher.is_full_for(queue):
                 self._deliveries.take_again(queue)
-        if self._quarantine.executor is not None or [
-            queue for queue in self._dispatcher.queues if queue.suspects.groups
-        ]:
+        with_suspects = [queue for queue in self._dispatcher.queues if queue.suspects.groups]
+        if with_suspects or self._quarantine.executor is not None:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
@@ -492,9 +492,10 @@ class ExecutorPool:
             queue.bottleneck = size.bottleneck
             ceiling = self._size.bounds(queue.declaration)
             bounds = Bounds(ceiling.executors, min(size.each, ceiling.each), size.total)
-            if bounds != self._dispatcher.bounds[queue.name]:
-                self._dispatcher.bounds[queue.name], queue.slots = bounds, bounds.total
-                self._deliveries.adapt(queue)
+            self._dispatcher.bounds[queue.name], queue.slots = bounds, bounds.total
+            own = sum(executor.workload.load.get(queue.name, 0) for executor in self._all_executors())
+            queue.with_old_code = self._executors.load(queue.name) - own
+            self._deliveries.adapt(queue)
         if autoscaler.processes > processes:
             self.start()
         serving = [executor for executor in self._members if executor.able and executor not in self._retiring]
@@ -503,7 +504,7 @@ class ExecutorPool:
             self._retiring[executor] = True  # it needs no successor
             executor.end()
         self.feed()
-        if not autoscaler.is_at_rest or len(serving) > 1:
+        if not autoscaler.is_at_rest or len(serving) > 1 or any(queue.with_old_code for queue in self.served):
             self._timers.at("check", CHECK_INTERVAL, self._check_executors)
 
     def _rebalance(self) -> None:
@@ -564,9 +565,8 @@ class ExecutorPool:
 
     def _recall(self, queue: QueueState) -> None:
         for executor in self._members:
-            if executor.ready and executor.workload.load.get(queue.name, 0) > executor.workload.slots.get(
-                queue.name, 0
-            ):
+            workload = executor.workload
+            if executor.ready and workload.load.get(queue.name, 0) > workload.slots.get(queue.name, 0):
                 executor.send(Recall(queue.name))
 
     # Recycling and deaths

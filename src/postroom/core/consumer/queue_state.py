@@ -47,6 +47,7 @@ class QueueState:
         self.orphans: dict[InFlightEvent, float] = {}  # with the monotonic time of their last sign of life
         self.executors = 0  # 0 while none can start
         self.slots = 1  # how many of its events, or batches, can run at a time
+        self.with_old_code = 0  # its events in executors that a reload has replaced, if they are to take no slot
         self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.feed: Callable[[], None] = lambda: None
         self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
@@ -199,4 +200,5 @@ class QueueState:
             wanted = slots + prefetch.ahead(self.timing.mean) + retrying
         else:
             wanted = prefetch.held(self.timing.mean, slots) + len(self.orphans)
+        wanted += self.with_old_code
         return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.suspects.are_recent else wanted

@@ -148,7 +148,7 @@ class Workload:
 
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether this executor holds the event and has not started it."""
-        return any(each is event and self.scoreboard.states[place] == SENT for place, each in self.events.items())
+        return any(held is event and self.scoreboard.states[place] == SENT for place, held in self.events.items())
 
     def is_async(self, event: InFlightEvent) -> bool:
         return self.queues[event.delivery.queue].kind.is_async
@@ -160,8 +160,8 @@ class Workload:
 
     def hold_back(self, event: InFlightEvent) -> bool:
         """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
-        for place, each in self.events.items():
-            if each is event and self.scoreboard.states[place] == SENT:
+        for place, held in self.events.items():
+            if held is event and self.scoreboard.states[place] == SENT:
                 self._recalled.add(place)
                 self.scoreboard.recalled[place] = self.scoreboard.recalled[place] or True
                 return self.scoreboard.states[place] == SENT
@@ -191,15 +191,15 @@ class Workload:
         A batch has the longest limits of its events."""
         batches = self.running() if queue.kind.is_batch else ()
         events = next((batch for batch in batches if event in batch), [event])
-        limits = {h.time_limits(each.delivery.message.headers, queue.timeout) for each in events}
-        return max(limits, key=lambda its: [math.inf if seconds is None else seconds for seconds in its])
+        limits = {h.time_limits(member.delivery.message.headers, queue.timeout) for member in events}
+        return max(limits, key=lambda pair: [math.inf if seconds is None else seconds for seconds in pair])
 
     def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:
         """Stores the progress that workers have reported, each as (queue, event id, progress)."""
         latest = {(queue, event_id): progress for queue, event_id, progress in reports}
         for event in self.events.values():
-            its = event.delivery.queue, event.delivery.message.id
-            event.progress = latest.get(its, event.progress)
+            key = event.delivery.queue, event.delivery.message.id
+            event.progress = latest.get(key, event.progress)
 
     def running(self) -> list[list[InFlightEvent]]:
         """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""

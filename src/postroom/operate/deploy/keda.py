@@ -8,6 +8,7 @@ import math
 from typing import Any, Final
 
 from postroom.core.queues import registry
+from postroom.core.queues.assign import Assignment
 from postroom.core.runtime.runtime import broker, settings
 
 from .manifest import Manifest, manifest
@@ -65,10 +66,10 @@ def at_once(queues: list[str], pool: list[str]) -> int:
     replicas whose events are still running. ``pool`` has the flags that size it."""
     if pool:
         return math.prod(int(flag.partition("=")[2]) for flag in pool)
-    assignments = [registry.assignments()[queue] for queue in queues]
-    return min(
-        (each.options.processes or 1)
-        * (each.options.concurrency or 1)
-        * (each.options.batch_size if each.kind.is_batch else 1)
-        for each in assignments
-    )
+    return min(_declared_size(registry.assignments()[queue]) for queue in queues)
+
+
+def _declared_size(assignment: Assignment) -> int:
+    options = assignment.options
+    batch_size = options.batch_size if assignment.kind.is_batch else 1
+    return (options.processes or 1) * (options.concurrency or 1) * batch_size

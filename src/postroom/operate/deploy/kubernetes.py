@@ -91,9 +91,10 @@ class Pods:
         if keda.asks_database():
             keys[keda.CONNECTION_KEY] = "the database's URL with its password, and a host that KEDA's pod can resolve"
         listed = "".join(f"#   {key}: {what}\n" for key, what in keys.items())
+        worker = " --worker" if self._plan.is_worker else ""
         return f"""\
 # Postroom's programs, printed by `postroom deploy kubernetes`. Print it again after adding a queue.
-# To install or update them: … postroom deploy kubernetes --image IMAGE | kubectl apply -f -
+# To install or update them: … postroom deploy kubernetes{worker} --image IMAGE | kubectl apply -f -
 # The image needs `python` on its PATH, and the project as its working directory. The scalers need KEDA.
 # First create the Secret {self.name}. Its keys become environment variables, so add your application's too.
 {listed}"""

@@ -33,11 +33,12 @@ def text(plan: Plan) -> str:
     wants += [f"queue@{_instance(queue)}" for queue in plan.dedicated]
     lines = "".join(f"Wants={plan.name}-{each}.service\n" for each in wants)
     target = f"{plan.name}.target"
+    worker = " --worker" if plan.is_worker else ""
     return f"""\
 # Postroom's workers, printed by `postroom deploy systemd`. A new queue needs a restart.
 # Print it again after adding a queue that is dedicated=True, live events, or mails that are received.
 # Each file stands below its name. To install and load them:
-#   … postroom deploy systemd | sudo awk '/^# file: /{{file=$3}} file{{print > file}}'
+#   … postroom deploy systemd{worker} | sudo awk '/^# file: /{{file=$3}} file{{print > file}}'
 #   sudo systemctl daemon-reload && sudo systemctl enable {target} && sudo systemctl restart {target}
 # To run new code: sudo systemctl restart {target}
 {"".join(units)}

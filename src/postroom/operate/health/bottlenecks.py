@@ -16,6 +16,7 @@ _REASONS: Final[dict[str, str]] = {
     Bottleneck.CORES: "which keeps all cores busy: give the worker more cores, or start one on another machine",
     Bottleneck.MEMORY: "because memory is short: give the worker more, or set concurrency=",
     Bottleneck.CONNECTIONS: "to leave the database to web requests: give it more connections, or set concurrency=",
+    Bottleneck.SQLITE: "because it uses SQLite, which has one writer: if it writes little, set concurrency=",
     Bottleneck.CONNECTION_POOL: "one for each connection in the application's pool: enlarge that pool",
     Bottleneck.FAILURES: "because more have made them fail: declare the partner's limit with rate= or concurrency=",
 }
