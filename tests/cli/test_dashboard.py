@@ -228,3 +228,23 @@ def test_it_stops_while_a_page_is_open(stage: Stage, page: Page) -> None:
     own = Dashboard(stage, *APP)
     page.goto(own.way_in)
     assert stage.stop(own.process) == 0
+
+
+@pytest.mark.medium
+def test_a_queues_page_says_what_holds_its_backlog_back(tmp_path: Path) -> None:
+    stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    try:
+        stage.publish("plain", *[{"do": "gate"}] * 5)
+        stage.consumer("--queue", "plain")
+        stage.until(lambda: stage.ns("begin"))
+        opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+        shown = Dashboard(stage)
+        opener.open(shown.way_in, timeout=PATIENCE).close()
+
+        def page() -> str:
+            with opener.open(shown.url + "queue/plain/", timeout=PATIENCE) as answer:
+                return answer.read().decode()
+
+        stage.until(lambda: 'id="held-back">It has 1 slot, as its worker declares' in page())
+    finally:
+        stage.end()
