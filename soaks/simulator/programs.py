@@ -111,6 +111,6 @@ def get_handler(number: int) -> Any:
     return current().process.handlers.get(number, signal.SIG_DFL)
 
 
-def dump_stacks_on(number: int, file: int, **_: Any) -> None:
+def dump_stacks_on(number: int, **_: Any) -> None:
     """Replaces ``faulthandler.register``."""
-    set_handler(number, lambda *_: os.write(file, b"the stacks of all threads\n"))
+    set_handler(number, lambda *_: print("the stacks of all threads were requested"))

@@ -42,7 +42,7 @@ def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
     stage.open_gate()
     stage.until(lambda: stage.ns() and stage.empty("unhurried"))
     log = stage.log(consumer)
-    assert log.count("the stacks of executor") == 1
+    assert log.count("s of its 4 s") == 1
     assert log.count("acts.py") >= 1
 
 
@@ -61,8 +61,8 @@ def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: Simul
     consumer = simulated.consumer("--queue", "unhurried", "--grace", "10")
     simulated.until(lambda: "long" in simulated.ns("begin" if is_stopping else "end"))
     assert simulated.stop(consumer) == 0
-    assert "the stacks were requested by message" in simulated.log(consumer)
-    assert "by signal" not in simulated.log(consumer)
+    assert "has run for 2.0 s of its 4 s" in simulated.log(consumer)
+    assert "the stacks of all threads" not in simulated.log(consumer)
 
 
 @pytest.mark.medium

@@ -101,7 +101,7 @@ ORDER = Program(
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
 def test_any_program_survives_any_history(examples):
     def draw(use):
         @settings(

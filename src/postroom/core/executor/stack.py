@@ -4,7 +4,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 MAX_FRAMES: Final = 20
 
 _OURS = os.path.dirname(__file__)  # noqa: PTH120
+_PACKAGE = _OURS.removesuffix(os.path.join("core", "executor"))  # noqa: PTH118
 
 
 def of_thread(thread: int) -> str:
@@ -36,7 +37,8 @@ def _awaited(coroutine: Any) -> Iterator[FrameType]:
 
 
 def _text(frames: list[FrameType]) -> str:
-    """Formats frames, given innermost first. The executor's own frames and their callers are left out."""
-    of_worker = takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MAX_FRAMES])
-    lines = [(frame, frame.f_lineno) for frame in of_worker]
-    return "".join(traceback.StackSummary.extract(reversed(lines)).format())
+    """Formats frames, given innermost first. The executor's own frames and their callers are left out, and so are
+    Postroom's wrappers around an application's worker."""
+    inside = list(takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MAX_FRAMES]))[::-1]
+    of_worker = list(dropwhile(lambda frame: frame.f_code.co_filename.startswith(_PACKAGE), inside)) or inside
+    return "".join(traceback.StackSummary.extract((frame, frame.f_lineno) for frame in of_worker).format())
