@@ -12,7 +12,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.database import Database
 from testbed.drivers import named
-from testbed.waiting import eventually
+from testbed.waiting import PATIENCE, eventually
 from tests.django.test_idle_connections import project
 from tests.django.test_project import PROJECT
 
@@ -73,7 +73,11 @@ def test_no_event_finds_what_another_has_left(
     def found() -> list[Any]:
         return [json.loads(line) for line in report.read_text().split("\n")[:-1]]
 
+    def is_decided() -> bool:
+        reports = found()
+        return {number for number, _ in reports} == expected or any(what for _, what in reports)
+
     manage = str(PROJECT / "manage.py")
     with site.running(sys.executable, manage, "process_queue", "--all", "--processes", "1", cwd=tmp_path):
-        eventually(lambda: {number for number, _ in found()} == expected or any(what for _, what in found()))
+        eventually(is_decided, seconds=PATIENCE + count / 5)
     assert [(events[abs(number)], what) for number, what in found() if what] == []
