@@ -110,7 +110,7 @@ def test_autogenerate_drops_only_what_the_application_has_removed(database: Data
     assert said.count("remove_table") == said.count("('remove_table', Table('events'") > 0, said
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 @pytest.mark.parametrize(
     ("plugin", "more", "passes"),
@@ -150,7 +150,7 @@ def name(postgres_server: Postgres) -> Iterator[str]:
     postgres_server.drop(name)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("way", "namespace", "version"), [("psycopg", "", 1), ("asyncpg", "My-1", 0), ("offline", "", 0)]

@@ -144,7 +144,7 @@ def test_the_sdist_adds_only_what_builds_the_wheel(wheel: Path, tracked: set[str
     assert packed == {name for name in tracked if name.startswith("src/")} | for_building
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_command_the_doctor_and_the_dashboard_show_the_version(python: Path, tmp_path: Path) -> None:
     command = python.with_name("postroom")
     assert run(command, "--version", cwd=tmp_path).stdout == f"postroom {__version__}\n"

@@ -44,7 +44,7 @@ print(json.dumps([missing, unlisted, sorted(commands), "postroom" in get_install
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_every_public_name_exists_and_every_exported_name_is_listed(tmp_path):
     public = json.dumps({module: sorted(names) for module, names in PUBLIC.items()})
     command = [sys.executable, "-c", IMPORT_EVERYTHING]

@@ -204,6 +204,7 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flow", OPERATIONS)
 def test_round_trips_and_commits_of_other_operations(flow, database, postgres_server):
     """All queues share one thread, so a flow is always suspended before its notification or its child is handled."""
@@ -217,6 +218,7 @@ def test_round_trips_and_commits_of_other_operations(flow, database, postgres_se
         assert usual(with_whole_pipelines(trips)) == OPERATIONS[flow]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flow", STEPS)
 def test_round_trips_and_commits_of_steps(flow, database, postgres_server):
     app = "tests.apps.counted.flows"

@@ -32,13 +32,13 @@ def refused_by_pyright() -> Refusals:
     return _by_sample((Path(each["file"]), each["range"]["start"]["line"] + 1) for each in errors)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.stem)
 def test_mypy_refuses_the_marked_lines_only(sample: Path, refused_by_mypy: Refusals) -> None:
     assert refused_by_mypy[sample.name] == _marked(sample)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.stem)
 def test_pyright_refuses_the_marked_lines_only(sample: Path, refused_by_pyright: Refusals) -> None:
     assert refused_by_pyright[sample.name] == _marked(sample)

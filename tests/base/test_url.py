@@ -80,7 +80,7 @@ PASSWORDS = st.lists(
 ).map("".join)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(derandomize=True, database=None, deadline=None, max_examples=300, suppress_health_check=HealthCheck)
 @given(PASSWORDS, st.sampled_from([*URLS, "db1:5432:shop:app:{}", "app/x{}@db1"]))
 def test_no_form_of_a_setting_shows_its_password(password: str, form: str) -> None:

@@ -42,7 +42,7 @@ def use(broker: Broker, events: int) -> None:
     broker.newest("live.stream")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_two_projects_in_one_virtual_host(rabbit_node: RabbitNode, namespace: str) -> None:
     vhost = f"shared-{new_id()[-8:].lower()}"

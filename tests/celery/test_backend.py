@@ -99,7 +99,7 @@ def test_get_polls_quickly_at_first_and_times_out(site: Site) -> None:
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("site", ["rabbitmq"], indirect=True)
 class TestOnRabbitMQ:
-    @pytest.mark.medium
+    @pytest.mark.slow
     def test_a_chord_in_each_database(self, site: Site, database: Database) -> None:
         site.environment["APPLICATION_DATABASE"] = database.url
         site.write()

@@ -137,7 +137,7 @@ def test_the_cleanup_is_scheduled_for_a_backend_that_needs_it(site: Site, settin
     assert not (site.folder / "results.db").exists()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_results_are_deleted_only_once_the_project_asks_for_it(site: Site) -> None:
     project = 'app = Celery("tasks", broker="postroom://", backend="db+sqlite:///results.db")\n'
     site.write(project)
@@ -151,7 +151,7 @@ def test_results_are_deleted_only_once_the_project_asks_for_it(site: Site) -> No
     eventually(lambda: site.client("print(app.AsyncResult('old').state)") == "PENDING")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) -> None:
     site.write("""
         import sentry_sdk

@@ -14,7 +14,7 @@ from tests.celery.simulated_tasks import QUEUE, Tasks
 from tests.project import Project
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_task_that_kills_its_process_runs_again_only_if_it_may(project: Project) -> None:
     shop = Shop(
         project,
@@ -61,7 +61,7 @@ def slow(number):
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: Project) -> None:
     shop = Shop(project, BLOCKING)
     shop.python("""
@@ -85,7 +85,7 @@ def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: P
     assert sorted(shop.records("slow")) == [[number] for number in range(16)]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project) -> None:
     shop = Shop(project, BLOCKING)
     shop.python("""

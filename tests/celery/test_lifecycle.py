@@ -23,7 +23,7 @@ FOR_EACH_PROCESS = ["worker_process_init", "worker_process_shutdown"]
 FOR_EACH_TASK = ["task_received", "task_prerun", "task_success", "task_postrun"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_queues_share_one_forked_pool_and_each_signal_is_sent_once(local: Project) -> None:
     shop = Shop(
         local,
@@ -55,7 +55,7 @@ def test_queues_share_one_forked_pool_and_each_signal_is_sent_once(local: Projec
     assert shop.log().count("tasks.logs[it]: hello") == 3
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_max_tasks_per_child_counts_the_tasks_of_all_queues(local: Project) -> None:
     shop = Shop(
         local,
@@ -73,7 +73,7 @@ def test_max_tasks_per_child_counts_the_tasks_of_all_queues(local: Project) -> N
     assert list(Counter(pid for (pid,) in shop.records()).values()) == [2] * 4
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_process_over_max_memory_per_child_runs_no_further_task(local: Project) -> None:
     shop = Shop(
         local,
@@ -113,7 +113,7 @@ def where():
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_executors_are_forked_from_the_main_process_whatever_it_has_started(local: Project) -> None:
     source = """
         import postroom
@@ -146,7 +146,7 @@ def test_executors_are_forked_from_the_main_process_whatever_it_has_started(loca
         assert all(earlier != later for earlier, later in pairwise(shop.records(index)))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_main_process_is_replaced_if_it_dies_and_outlives_a_reload(local: Project) -> None:
     shop = Shop(local, MAIN + "app.conf.worker_max_tasks_per_child = 1")
 
@@ -166,7 +166,7 @@ def test_the_main_process_is_replaced_if_it_dies_and_outlives_a_reload(local: Pr
     assert senders("worker_shutdown") == [replacement]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "flags", "threads"), [("threads", [], 3), ("gevent", ["-c", "4"], 4), ("solo", ["-c", "4"], 1)]
 )
@@ -189,7 +189,7 @@ def test_other_pools_run_tasks_in_the_main_process(local: Project, pool, flags, 
     assert len({thread for _, thread in shop.records("task")}) == threads
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", ["--all", "-Qkept,left:out"])
 def test_startup_signals_change_settings_and_queues(local: Project, choice) -> None:
     shop = Shop(
@@ -222,7 +222,7 @@ def test_startup_signals_change_settings_and_queues(local: Project, choice) -> N
     assert shop.records("ready") == [[1, ["kept", "added"]]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_bootsteps_are_created_in_order_and_not_started(local: Project) -> None:
     shop = Shop(
         local,
@@ -288,7 +288,7 @@ BASE_DIR = __import__("os").getcwd()
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_django_project_needs_only_settings_and_keeps_its_connection(local: Project) -> None:
     shop = Shop(
         local,
@@ -308,7 +308,7 @@ def test_a_django_project_needs_only_settings_and_keeps_its_connection(local: Pr
     assert shop.records() == [[False], [True]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_argument_cannot_forge_a_record_of_celery(local: Project) -> None:
     shop = Shop(
         local,
@@ -335,7 +335,7 @@ def test_tasks_go_on_when_the_events_of_a_schedule_use_up_max_tasks_per_child(si
     assert max(Counter(effect["pid"] for effect in simulated.effects("end")).values()) <= 3
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_executor_flushes_sentry_although_it_skips_the_exit_handlers_of_the_import(local: Project) -> None:
     source = """
         import atexit, sentry_sdk
@@ -363,7 +363,7 @@ def test_an_executor_flushes_sentry_although_it_skips_the_exit_handlers_of_the_i
     assert shop.records("exit") == [["task"], ["import"]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_thread_of_worker_process_init_does_not_hold_up_the_next_executor(local: Project) -> None:
     source = """
         import threading
@@ -386,7 +386,7 @@ def test_a_thread_of_worker_process_init_does_not_hold_up_the_next_executor(loca
     assert shop.records() == [["later"], ["next"], ["loader"]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_thread_pool_stays_as_it_is_after_a_task_has_needed_the_main_thread(local: Project) -> None:
     source = """
         import threading
@@ -418,7 +418,7 @@ def test_a_thread_pool_stays_as_it_is_after_a_task_has_needed_the_main_thread(lo
     assert shop.result("it") == ("FAILURE", "ValueError")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_soft_time_limit_interrupts_a_query_during_the_shutdown(local: Project) -> None:
     source = """
         @app.task(soft_time_limit=2)
@@ -436,7 +436,7 @@ def test_a_soft_time_limit_interrupts_a_query_during_the_shutdown(local: Project
     assert shop.result("it") == ("FAILURE", "SoftTimeLimitExceeded")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_task_unknown_and_task_rejected_are_sent(local: Project) -> None:
     source = """
         @signals.task_unknown.connect

@@ -11,7 +11,7 @@ from .caller import calling
 pytestmark = pytest.mark.rabbitmq
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_tasks_move_with_their_countdowns_and_canvas(rabbit_node, tmp_path):
     url = rabbit_node.add_vhost(tmp_path.name)
     old = Celery(broker=url, set_as_current=False)

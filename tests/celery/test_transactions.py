@@ -6,7 +6,7 @@ from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
 def test_a_task_is_part_of_the_transaction(framework, tmp_path):
     stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")

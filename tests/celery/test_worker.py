@@ -82,7 +82,7 @@ def test_outcomes(local: Project) -> None:
         shop.until(lambda: shop.result("fails") == ("SUCCESS", 7))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_retries_are_not_recorded_as_successes(local: Project) -> None:
     shop = Shop(
         local,
@@ -115,7 +115,7 @@ def test_retries_are_not_recorded_as_successes(local: Project) -> None:
     assert not shop.dead()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_time_limits_that_only_the_worker_knows(local: Project) -> None:
     shop = Shop(
         local,
@@ -162,7 +162,7 @@ def test_time_limits_that_only_the_worker_knows(local: Project) -> None:
     assert sorted(shop.records()) == [["deaf"], ["warned"]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_async_tasks(local: Project) -> None:
     shop = Shop(
         local,
@@ -189,7 +189,7 @@ def test_async_tasks(local: Project) -> None:
     assert len({loop for (loop,) in shop.records("loop")}) == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_terminated_task_is_revoked(local: Project) -> None:
     shop = Shop(
         local,
@@ -229,7 +229,7 @@ def test_a_rate_limit_holds_up_no_other_task(local: Project) -> None:
     assert local.look(f"celery.{shop.queue}").delayed == 4
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "integrations",
     [

@@ -48,7 +48,7 @@ def test_one_line(local: Project, words: list[str], status: int, says: str) -> N
         assert result.err.count("\n") == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_broker_that_is_away_is_one_line(local: Project) -> None:
     result = local.command(
         "publish", local.invites, '{"email": "x", "team": 7}', "--broker", "amqp://guest@127.0.0.1:1/"

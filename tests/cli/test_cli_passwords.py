@@ -97,7 +97,7 @@ def run_all(folder: Path, runs: list[object]) -> str:
     return done.stdout
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["environment", "mistyped", "no host", "flag", "management", "no slashes", "postgresql"]
 )

@@ -81,7 +81,7 @@ def page(browser: Browser, dashboard: Dashboard) -> Iterator[Page]:
     context.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_only_the_token_opens_it(dashboard: Dashboard) -> None:
     for address in ("", "dead/", "?token=", "?token=wrong", "?token=%C3%A9"):
         with pytest.raises(urllib.error.HTTPError, match="403"):

@@ -47,7 +47,7 @@ def accepted(text: str) -> None:
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
     stage.broker.declare("plain")
     assert command(stage, "running", "plain") == "no consumer runs: postroom worker starts one\n"
@@ -58,7 +58,7 @@ def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
     assert command(stage, "running", "plain", err=says) == ""
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
     (event,) = stage.publish("unhurried", {"do": "gate"})
     stage.consumer("--queue", "unhurried")
@@ -72,7 +72,7 @@ def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
     assert command(stage, "stop", "unhurried", event, err=why, status=1) == ""
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_numbers_and_what_runs(stage: Stage) -> None:
     stage.publish("plain", {"n": 1}, {"n": 2})
     stage.publish("other", {"do": "bury"})

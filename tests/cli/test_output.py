@@ -54,7 +54,7 @@ def work(event):
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_no_text_forges_a_record_or_reaches_the_terminal_through_any_command(local: Project) -> None:
     with (local.folder / "shop" / "workers.py").open("a") as file:
         file.write(QUOTING)

@@ -19,7 +19,7 @@ assign_queue("awaited")(on_loop)
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("pool", "flags", "warning"),

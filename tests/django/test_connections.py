@@ -48,6 +48,7 @@ def draw(seed: int, count: int) -> dict[int, dict[str, Any]]:
     return events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "count"), [(1, 150), pytest.param(2, 1500, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "keeps",

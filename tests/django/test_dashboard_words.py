@@ -59,7 +59,7 @@ def pages(stage):
     return texts
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_each_state_has_one_word(pages):
     assert {"queue", "event", "dead", "flows", "consumers", "audit"} <= {each.split("/")[1] for each in pages}
     assert not {found: address for address, text in pages.items() for found in re.findall(OLD_WORDS, text)}

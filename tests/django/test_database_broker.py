@@ -178,6 +178,7 @@ print(heard(60))
     assert said.splitlines() == ["['invites']", "[]", "['invites']", "['due']"]
 
 
+@pytest.mark.slow
 def test_what_an_earlier_broker_has_not_got_goes_first(shop: Shop) -> None:
     shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **AWAY)
     assert shop.in_outbox() == 3
@@ -188,6 +189,7 @@ def test_what_an_earlier_broker_has_not_got_goes_first(shop: Shop) -> None:
     assert (len(shop.invited()), shop.in_outbox()) == (6, 0)
 
 
+@pytest.mark.slow
 def test_order_is_kept_if_the_first_publish_has_a_role_with_few_privileges(
     shop: Shop, database: Database, postgres_server: Postgres
 ) -> None:
@@ -209,6 +211,7 @@ for number, role in enumerate(["NONE", '"{name}"'] * 3, 1):
     postgres_server.execute(f'DROP OWNED BY "{name}"; DROP ROLE "{name}"', name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--in-process",)], ids=["executors", "in process"])
 def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str, ...]) -> None:
     """Nobody publishes again, and no relay runs."""
@@ -225,6 +228,7 @@ def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str
     assert shop.invited() == [f"{number}@x" for number in range(3)]
 
 
+@pytest.mark.slow
 def test_the_environment_can_name_it(shop: Shop) -> None:
     shop.env |= {"POSTROOM_BROKER": "database", "PROJECT_BROKER": "memory://"}
     shop.broker.publish("invites", [Message(new_id(), b"{}", {}, 1.0)], 0, 30)

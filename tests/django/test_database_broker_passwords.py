@@ -70,7 +70,7 @@ def expire(statement, login):
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_passwords_that_expire(with_passwords: tuple[Shop, Postgres]) -> None:
     shop, _ = with_passwords
     log = shop.data / "log"
@@ -100,7 +100,7 @@ invite("2@x")
     assert "secret" not in log.read_text()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_password_is_not_sent_to_another_server(with_passwords: tuple[Shop, Postgres]) -> None:
     _, server = with_passwords
     wrong = server.address("shop", "web1:wrong")

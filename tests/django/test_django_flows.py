@@ -9,7 +9,7 @@ from tests.django.test_inbox import Shop, migrated_ledger, on, shop, unmigrated
 __all__ = ["migrated_ledger", "shop", "unmigrated"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
 def test_a_killed_flow_has_each_effect_once(shop: Shop) -> None:
     order = [{"number": 1, "do": "die after the commit"}, {"number": 2}, {"number": 3, "do": "fail"}]

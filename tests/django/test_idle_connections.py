@@ -57,6 +57,7 @@ def run(site: Site, script: str) -> list[str]:
     return ended.stdout.split()
 
 
+@pytest.mark.slow
 def test_a_consumer_uses_one_connection_and_gives_it_back(
     tmp_path: Path, database: Database, postgres_server: Postgres
 ) -> None:
@@ -87,6 +88,7 @@ def count(number: int) -> None:
         )
 
 
+@pytest.mark.slow
 def test_a_time_limit_cancels_the_running_statement(
     tmp_path: Path, database: Database, postgres_server: Postgres
 ) -> None:

@@ -146,7 +146,7 @@ def shop(unmigrated: Shop, migrated_ledger: Path) -> Shop:
     return unmigrated
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
 def test_whatever_happens_to_an_event(shop: Shop) -> None:
     shop.migrate("other")
@@ -174,7 +174,7 @@ def test_whatever_happens_to_an_event(shop: Shop) -> None:
     assert not re.search(r'django/inbox\.py", line \d+, in ', shop.log())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
 def test_an_event_that_waits_is_cancelled(shop: Shop) -> None:
     """By a process that has not imported the workers, such as a web server."""
@@ -204,7 +204,7 @@ with transaction.atomic():
     assert shop.broker.peek_delayed("deposits", 9) == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
 def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
@@ -216,7 +216,7 @@ def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
     assert (shop.entries(), shop.runs()) == ({1: 1, 2: 1}, Counter(["die 1", "ok 2"]))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
 def test_killed_after_a_commit_of_the_workers_own(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "commit and die"))
@@ -226,7 +226,7 @@ def test_killed_after_a_commit_of_the_workers_own(shop: Shop) -> None:
     assert (shop.runs()["commit and die 1"], shop.remembered("deposits")) == (2, ["A"])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite")
 def test_without_the_table_it_waits_and_says_what_to_do(unmigrated: Shop) -> None:
     shop = unmigrated
@@ -244,7 +244,7 @@ def test_without_the_table_it_waits_and_says_what_to_do(unmigrated: Shop) -> Non
     assert shop.entries() == {1: 1}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on("sqlite")
 @pytest.mark.rabbitmq
 def test_a_foreign_event_without_an_id_gets_one_before_it_runs(shop: Shop, rabbit_node: RabbitNode) -> None:

@@ -178,6 +178,7 @@ invite("2@x")
     assert shop.invited() == ["1@x", "2@x"]
 
 
+@pytest.mark.slow
 @on_postgres
 def test_one_session_keeps_its_order_beside_others(shop: Shop) -> None:
     shop.runs(
@@ -201,6 +202,7 @@ over.set()
     assert [email for email in shop.invited() if email != "noise@x"] == [f"{number}@x" for number in range(200)]
 
 
+@pytest.mark.slow
 @on_postgres
 def test_a_relay_has_what_a_process_left(shop: Shop) -> None:
     script = """
@@ -218,7 +220,7 @@ with transaction.atomic():
     assert shop.invited() == [f"{number}@x" for number in range(5)]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_a_process_that_ends_leaves_the_rest_to_a_relay(shop: Shop) -> None:
     shop.runs("with transaction.atomic():\n    invite('a@x')", **AWAY)
@@ -238,7 +240,7 @@ def test_a_process_that_ends_at_once_has_still_published_to_rabbitmq(
         assert connection.execute("SELECT COUNT(*) FROM postroom_outbox").fetchone() == (0,)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_forks_while_the_courier_is_at_work(shop: Shop) -> None:
     """Its thread uses SQLite, whose mutexes a child would inherit as they just are: locked for good."""
@@ -289,7 +291,7 @@ for each in delays:
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_forks_threads_and_transactions_by_hand(shop: Shop) -> None:
     shop.runs(
@@ -342,6 +344,7 @@ def test_a_database_that_was_not_migrated(tmp_path: Path, database: Database) ->
     assert "using='elsewhere' names no database of DATABASES; there are default, other" in ended.stderr
 
 
+@pytest.mark.slow
 @on_postgres
 def test_a_relay_that_is_killed_while_others_go_on(shop: Shop) -> None:
     shop.runs("with transaction.atomic():\n    queue_json_publish_many('invites', [{'email': 'a@x'}] * 5000)", **AWAY)
@@ -389,7 +392,7 @@ print(cancel_event("invites", event))
     assert json.loads(left.body)["email"] == "kept"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_without_a_broker_nothing_overtakes_what_was_committed(shop: Shop) -> None:
     said = shop.runs(
@@ -412,7 +415,7 @@ for act in lambda: invite("second"), lambda: cancel_event("invites", event):
     assert "cannot be cancelled now" in cancelled
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_a_database_whose_log_other_containers_do_not_see(journal: str, tmp_path: Path) -> None:
     """With the file alone mounted, what it commits would be lost with the container."""

@@ -148,7 +148,7 @@ def test_an_app_can_override_process_queue(site: Site) -> None:
     assert ended.stdout == "its own\n", ended.stderr
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> None:
     commands = site.data / "own" / "management" / "commands"
     commands.mkdir(parents=True)
@@ -253,7 +253,7 @@ def write(event: int) -> None:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
     """It is a module of a package here, and takes an argument away. The current folder is not the project's."""
     files = {
@@ -311,7 +311,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_project_in_one_file(site: Site) -> None:
     """``postroom run`` asks it what to run, and runs it."""
     (site.data / "one.py").write_text(ONE_FILE)
@@ -328,7 +328,7 @@ def test_process_queue_in_process(migrated: Site) -> None:
         eventually(lambda: migrated.guests() == [("a@x", True)])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_publishing_from_gunicorns_forked_workers(migrated: Site) -> None:
     (port,) = free_ports(1)
     gunicorn = [sys.executable, "-m", "gunicorn", "conf.wsgi", "--preload", "-w", "2", "-b", f"127.0.0.1:{port}"]
@@ -462,7 +462,7 @@ def test_what_an_apps_queues_raise_passes_through(site: Site) -> None:
     assert "No module named 'nothing_of_that_name'" in ended.stderr
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_deploy(migrated: Site) -> None:
     printed = configparser.RawConfigParser()
     printed.read_string(migrated.manage("postroom", "deploy", "supervisor"))

@@ -29,7 +29,7 @@ def ids_of_all_tests(config: pytest.Config) -> str:
     return ended.stdout
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_every_test_function_in_the_repository_is_collected(pytestconfig: pytest.Config) -> None:
     ids = ids_of_all_tests(pytestconfig).replace(
         "tests/examples/test_chat_project.py::test_chat::", "examples/chat/tests/"
@@ -86,7 +86,7 @@ def test_long(): assert False
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_each_test_reports_its_own_result(tmp_path: Path) -> None:
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     others = shutil.ignore_patterns("check_*.py", "__pycache__")

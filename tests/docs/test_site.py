@@ -20,7 +20,7 @@ def test_the_reference_of_the_commands_is_current() -> None:
     assert commands.PAGE.read_text("utf-8") == commands.text(), "run .venv/bin/python -m tools.commands"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_assistants_get_markdown_with_working_links_and_the_docstrings(tmp_path: Path) -> None:
     site.stage(tmp_path)
     site.write_for_assistants(tmp_path, tmp_path)

@@ -171,20 +171,20 @@ def mails_to(browser: Browser, address: str) -> int:
     return len(re.findall(r'href="/mailbox/\d+/"', browser.get(f"/mailbox/?to={address}")))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_on_sqlite_it_goes_on_without_the_broker(start: Callable[..., Run]) -> None:
     run = start("--port", str(free_ports(1)[0]), **SOON)
     go_on(run, sqlite_away(run))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_on_rabbitmq_it_goes_on_without_the_broker(start: Callable[..., Run], rabbit_node: RabbitNode) -> None:
     run = start("--port", str(free_ports(1)[0]), "--broker", rabbit_node.url, **SOON)
     go_on(run, rabbitmq_away(rabbit_node))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="looks for what is left in /proc")
 def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[..., Run]) -> None:
     run = start("--port", str(free_ports(1)[0]), **SOON)
@@ -204,7 +204,7 @@ def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[...,
     assert run.files() == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="by the parent's death signal")
 def test_when_it_is_killed_the_parts_end_too(start: Callable[..., Run]) -> None:
     run = start("--port", str(free_ports(1)[0]))
@@ -212,7 +212,7 @@ def test_when_it_is_killed_the_parts_end_too(start: Callable[..., Run]) -> None:
     eventually(lambda: run.processes() == {})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_it_can_be_stopped_while_it_starts(start: Callable[..., Run], number: int) -> None:
     run = start("--port", str(free_ports(1)[0]), until="chat-")

@@ -18,7 +18,7 @@ def chat(*words: str, **more: str) -> "subprocess.CompletedProcess[str]":
     return forked.run(words, CHAT.folder, environment(**more), timeout=4 * PATIENCE)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_its_migrations_are_complete(tmp_path: Path) -> None:
     ended = chat("manage.py", "makemigrations", "--check", "--dry-run", CHAT_DIR=str(tmp_path / "new"))
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -27,7 +27,7 @@ def test_the_last_attempt_is_reported_once(stage: Stage) -> None:
         assert reports[unreadable[queue]]["error"] == "Undecodable"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_event_that_killed_its_process_is_reported(stage: Stage) -> None:
     """By another process, once. Nothing is reported for the attempts before."""
     (event,) = stage.publish("plain", {"do": "kill"})

@@ -207,7 +207,7 @@ def enqueue(stage, code):
     assert stage.fork("-c", f"from {APP} import *; {code}", DEPLOYED="yes").wait(PATIENCE) == 0, stage.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_the_code_does_not_know_waits_and_blocks_nothing(stage):
     enqueue(stage, "added.enqueue(1); changed.enqueue(2); on_its_own.enqueue(3); known.enqueue(4)")
     old = stage.consumer("--all", app=APP)

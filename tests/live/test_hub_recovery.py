@@ -71,7 +71,7 @@ def test_a_server_that_has_read_no_revocation_follows_a_replaced_file(broker_url
     eventually(lambda: status(server, revoked) == 410)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 @each_stream
 def test_the_file_is_replaced_again_while_it_is_read(server, stream, tmp_path):
@@ -103,7 +103,7 @@ def test_the_file_is_replaced_again_while_it_is_read(server, stream, tmp_path):
     assert_recovers(server, old_token, old_position)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_the_file_is_locked_while_revocations_are_read(server, tmp_path):
     old_token, old_position = token(""), position(server)
@@ -119,7 +119,7 @@ def test_the_file_is_locked_while_revocations_are_read(server, tmp_path):
     assert_recovers(server, old_token, old_position)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
 @each_stream

@@ -293,7 +293,7 @@ def test_a_cached_page_does_not_give_away_an_anonymous_visitors_events(site: Sit
             assert bob.get(site.live.url, headers=own).status_code == 401
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_sign_out_ends_the_tokens_of_an_impersonated_user(site: Site) -> None:
     with httpx.Client(base_url=site.url, timeout=PATIENCE) as staff:
         staff.post("account/login/staff").raise_for_status()

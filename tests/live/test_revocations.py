@@ -32,7 +32,7 @@ def status(server: Server, its_token: str) -> int:
     return httpx.get(f"{server.url}?now=1", headers=headers, timeout=PATIENCE, trust_env=False).status_code
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False])
 def test_a_token_from_before_the_commit_is_revoked(
     broker_url: str, start: Callable[[], Server], running: bool

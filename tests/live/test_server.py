@@ -173,7 +173,7 @@ def test_a_token_that_is_newer_than_a_revocation_is_valid_on_a_server_that_start
     asyncio.run(listen())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [revoke, lambda user: revoke_session(user, "laptop")], ids=["user", "session"])
 def test_a_user_object_is_revoked_by_its_id(start: Start, end: Callable[[object], None]) -> None:
     users = {
@@ -266,7 +266,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
 def test_who_may_not_listen_is_refused_on_every_way(start: Start, case: str) -> None:
     server = start()
@@ -419,7 +419,7 @@ def test_polls_leave_no_gap_if_more_was_missed_than_fits_into_one_answer(start: 
     assert asyncio.run(listen()) == list(range(13))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_client_that_polls_is_not_refused_where_events_never_end(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

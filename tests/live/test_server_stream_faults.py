@@ -103,7 +103,7 @@ def _delete(node: RabbitNode) -> None:
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_stream_of_rabbitmq_is_deleted_and_made_again(stream: RabbitNode) -> None:
     server = Server(stream.url)
@@ -111,7 +111,7 @@ def test_the_stream_of_rabbitmq_is_deleted_and_made_again(stream: RabbitNode) ->
     server.stop()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_stream_is_truncated_while_a_server_has_no_connection(stream: RabbitNode) -> None:
     proxy = Proxy(stream.port)
@@ -136,7 +136,7 @@ def test_the_stream_is_truncated_while_a_server_has_no_connection(stream: Rabbit
         proxy.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 @pytest.mark.usefixtures("rabbit_installed")
 def test_the_leader_is_killed_in_a_cluster_of_three(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ async def _kill_leader(cluster: RabbitCluster, servers: list[Server]) -> None:
     await asyncio.gather(*listening, return_exceptions=True)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_event_source_waits_for_a_broker_that_is_away(tmp_path: Path) -> None:
     """With any other status than 200 it would give up for good."""
     folder = tmp_path / "later"

@@ -70,7 +70,7 @@ def test_a_forged_form_changes_nothing(site: Site) -> None:
     assert not site.stage.empty("forged")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_another_process_accepts_the_form_behind_a_proxy_with_a_path_and_tls(site: Site) -> None:
     proxied = Site(site.stage, site.kind, "/shop")
     with site.client("root") as root, proxied.client("root") as behind:

@@ -14,7 +14,7 @@ from tests.mount.test_dashboard import form_of
 APP = "tests.mount.shop"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_flow_is_shown_and_notified_outside_the_transaction_of_the_login(tmp_path: Path, rabbit_vhost: str) -> None:
     stage = Stage(tmp_path, rabbit_vhost)

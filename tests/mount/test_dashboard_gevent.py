@@ -9,7 +9,7 @@ from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_requests_that_read_rabbitmq_overlap_and_others_publish(tmp_path: Path, rabbit_vhost: str) -> None:
     stage = Stage(tmp_path, rabbit_vhost)

@@ -56,12 +56,12 @@ def receives_in_order(site: Site) -> None:
     asyncio.run(listen())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_user_receives_what_was_missed_and_nothing_of_others(site: Site) -> None:
     off_the_loop(receives_in_order, site)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_under_gevent_all_but_the_server_works(stage: Stage) -> None:
     site = Site(stage, "gevent")
     with site.client("root") as root:
@@ -130,7 +130,7 @@ def test_a_page_follows_the_scope_of_its_tag(site: Site, browser: Browser) -> No
         assert f"to all {site.kind}" not in page.evaluate("seen.event")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_stream_ends_with_its_browser_and_does_not_hold_up_uvicorn(stage: Stage) -> None:
     site = Site(stage, "uvicorn")
     with site.client("staff") as client:

@@ -64,7 +64,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chat]:
     assert chat.server.wait(PATIENCE) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_lmtp_answers_for_each_recipient(chat: Chat) -> None:
     before = chat.received()
     with smtplib.LMTP("127.0.0.1", chat.port) as server:
@@ -88,7 +88,7 @@ def test_the_script_bounces_no_mail_because_of_an_error(ended: int, told: int) -
     assert subprocess.run(["sh", "-c", script[1].replace(command, f"sh -c 'exit {ended}'")]).returncode == told
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_postfix_delivers_as_the_documentation_says(chat: Chat) -> None:
     settings = re.search(r"```ini\n# /etc/postfix/main.cf\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     assert settings is not None

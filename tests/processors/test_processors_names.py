@@ -75,7 +75,7 @@ def own_app(site: Site, name: str) -> None:
     site.write(f"own/{name}/models.py", MODELS)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["own", "ours"])
 def test_a_project_may_have_apps_of_the_same_names(tmp_path: Path, first: str) -> None:
     own = [f"own.{name}" for name in OWN]

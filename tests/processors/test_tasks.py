@@ -29,7 +29,7 @@ for id in sys.argv[1:]:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_task_that_kills_its_process_does_not_run_for_ever(tmp_path: Path) -> None:
     env = environment(
         DJANGO_SETTINGS_MODULE="site_.settings",

@@ -26,7 +26,7 @@ def facts(text):
     return Counter(Fact(*each.split(maxsplit=2)) for each in text.split(";") if each)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_programs_end_as_on_celerys_worker(rabbit_node):
     result = run("sqlite", seed=SEED, rabbit=rabbit_node)

@@ -54,7 +54,7 @@ def holds(broker, seed, parts):
     assert result.figures["steps"] > 0 or not plan.flows
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "parts"),
     [
@@ -70,7 +70,7 @@ def test_a_round_on_sqlite(seed, parts):
     holds("sqlite", seed, parts)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("seed", "parts"),
@@ -85,13 +85,13 @@ def test_a_round_on_postgresql(postgres_installed, seed, parts):
     holds("postgresql", seed, parts)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_round_on_rabbitmq(rabbit_installed):
     holds("rabbitmq", 11470, "backlog limited once flows one_thread cut_connections kill_consumer kill_executor")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_operator_records_what_each_command_has_removed(tmp_path):
     """No consumer runs, so no command races with one. With this seed, the first three commands are cancel and the
     other two."""
@@ -113,7 +113,7 @@ def test_the_operator_records_what_each_command_has_removed(tmp_path):
     assert first["erase"].complete
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 def test_only_a_large_round_gets_more_connections_and_it_keeps_them_on_later_servers(
     postgres_installed, tmp_path_factory

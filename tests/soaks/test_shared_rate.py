@@ -3,7 +3,7 @@
 import pytest
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "broker",
     [

@@ -71,7 +71,7 @@ def test_rounds_keep_every_promise(first):
         assert outcome["counts"]["runs"] > 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_in_another_interpreter():
     """The two differ in the order of their sets."""
     seed = next(each for each in range(1000) if (plan := draw(each)).tasks and plan.flows and len(plan.steps) == 12)

@@ -23,7 +23,7 @@ for name in "abc":
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("engines", "flags", "warnings"),
     [

@@ -197,7 +197,7 @@ def test_a_scoped_session_is_joined_on_its_own_thread_only(shop: Shop) -> None:
     assert shop.arrived() == ["other thread"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_a_session_that_is_never_closed_publishes_when_it_is_collected_or_at_the_exit(shop: Shop) -> None:
     script = f"""

@@ -37,7 +37,7 @@ def observer(database: Database, outbox: bool, tmp_path: Path, request: pytest.F
         yield observer
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "outbox", "seeds"),
     [on(each, range(1000 * n, 1000 * n + 60)) for n, each in enumerate(SETTINGS)]
@@ -54,7 +54,7 @@ def test_requests(observer: Observer, seeds: range) -> None:
                 pytest.fail(described(seed, *smallest(site, request, result)), pytrace=False)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "outbox", "application", "seeds"),
     [on("sqlite-outbox", "plain", range(6)), on("postgres-broker", "plain", range(18, 24))]
@@ -67,7 +67,7 @@ def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) 
         play_events(consumer, application, seeds)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "outbox", "application", "seeds"),
     [on("sqlite-outbox", "plain", range(200, 220)), on("sqlite-outbox", "Flask", range(10, 18))]

@@ -20,7 +20,7 @@ def link(mail) -> str:
     return re.search(r"http://[^/]+(/\S+)", mail.body)[1]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_sign_up_confirm_sign_in(client, mailoutbox):
     assert client.post("/sign-up/", ADA).url == "/sign-up/sent/"
     user = User.objects.get(email="ada@example.com")

@@ -84,7 +84,7 @@ def test_an_unavailable_broker_neither_slows_nor_fails_a_page(client, postroom, 
     assert PageDay.objects.get().views == 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_error_while_counting_is_logged_and_the_page_is_shown(client, monkeypatch, caplog):
     monkeypatch.setattr("postroom.processors.activity.middleware.record_view", lambda *_: 1 / 0)
     assert client.get("/").status_code == 200

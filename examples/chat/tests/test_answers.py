@@ -295,7 +295,7 @@ def test_who_cannot_be_reached_gets_no_more_mails(address, ada, bob, team, postr
     assert not bounces(bob.email)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_mail_server_hands_a_mail_to_the_command(address, tmp_path):
     """In its own process, with a queue on disk."""
     environment = {"CHAT_DIR": str(tmp_path), "PATH": "/usr/bin:/bin"}

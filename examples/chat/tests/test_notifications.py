@@ -160,7 +160,7 @@ def test_nobody_hears_of_what_is_gone(gone, general, ada, bob, team, postroom, m
         assert len(mailoutbox) == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_worker_that_dies_sends_nothing_twice(general, ada, bob, postroom, settings):
     settings.EMAIL_BACKEND = "postroom.processors.email.EmailBackend"
     for number in range(20):

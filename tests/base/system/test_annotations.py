@@ -161,7 +161,7 @@ def test_a_local_type_is_read_beside_an_unknown_name(room: Room) -> None:
         add.enqueue("one")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_only_one_module_reads_annotations() -> None:
     readers = {"get_type_hints", "get_annotations", "getfullargspec", "getcallargs", "from_callable"}
     source, found = Path(postroom.__file__).parent, []

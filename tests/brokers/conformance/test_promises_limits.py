@@ -43,7 +43,7 @@ def test_one_consumer_has_them_until_it_leaves(site: Site, broker: Broker, queue
     assert taken(second, queue, 2) == sorted(ids(last))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_next_one_has_those_of_a_dead_one(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := counted(3), 0, 30)
     dying, heir = site.mortal(), site.consumer()

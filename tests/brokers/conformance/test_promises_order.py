@@ -80,7 +80,7 @@ def test_nobody_is_owed_what_waits_for_others(site: Site, broker: Broker, queue:
     eventually(all_done, "what is left waits for the other one")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_a_dead_consumer_held_comes_before_its_followers(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := keyed("a", "a", "b", "a"), 0, 30)
     dying = site.mortal()

@@ -35,7 +35,7 @@ def insert(site: PostgreSQL, broker: Broker) -> Iterator[Insert]:
         yield insert
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_large_numbers_are_estimated(broker: Broker, queue: str, insert: Insert) -> None:
     other = queue + ".other"
     insert("events", queue, 20_000)
@@ -143,7 +143,7 @@ def test_an_event_is_either_cancelled_or_delivered(site: PostgreSQL, broker: Bro
     assert cancelled
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_each_event_is_delivered_or_purged_or_moved(site: PostgreSQL, broker: Broker, queue: str) -> None:
     published = 0
     delivered: list[str] = []

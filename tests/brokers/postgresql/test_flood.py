@@ -60,7 +60,7 @@ def test_events_and_pauses_arrive_while_nobody_listens(site, broker, queue, crow
         consumer.wait_paused(queue)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_consumers_listen_again_after_the_flood(site, broker, queue, crowd, switches, monkeypatch):
     monkeypatch.setattr(flood, "POLLING_PERIOD", 1.0)
     eventually(lambda: switches or send_flood(site))

@@ -26,7 +26,7 @@ def test_consumers_answer_as_before(site: PostgreSQL, broker: Broker, queue: str
             consumer.wait_regained()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_result_survives_a_crash_as_soon_as_it_is_stored(queue: str) -> None:
     """Otherwise a finished step would run again. This server would keep an asynchronous commit in memory."""
     with Postgres("wal_writer_delay=10s") as server:

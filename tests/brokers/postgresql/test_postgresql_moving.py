@@ -25,7 +25,7 @@ END $$
 """Each is a subtransaction with a number of its own."""
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_dump_has_events_in_every_state(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """The other server has lower transaction numbers than those in the tables."""
     site.server.execute(TRANSACTIONS)
@@ -60,7 +60,7 @@ def _late_ones_come(site: Site, queue: str) -> None:
         assert ids(consumer.next(queue, 1)) == ["late"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
     """It gives numbers to new events that the primary gave to others. A consumer that still holds those must not
     acknowledge the new ones with them."""
@@ -86,7 +86,7 @@ def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
         site.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_documented_move_by_a_dump(site: PostgreSQL, queue: str) -> None:
     """The old server has seen more transactions than the new one, and one event is committed after a later one."""
     with Postgres(epoch=1) as server:
@@ -121,7 +121,7 @@ def test_the_documented_move_by_a_dump(site: PostgreSQL, queue: str) -> None:
     site.server.drop(moved)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("sequences", ["are set from the rows", "start again"])
 def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: str) -> None:
     with Postgres("wal_level=logical", epoch=1) as server:

@@ -78,7 +78,7 @@ def test_a_session_that_has_unsubscribed_keeps_what_it_holds(
     assert ids(holder.next(queue, 1)) == ids(sent)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("keyed", [False, True])
 def test_a_silent_connection_is_given_up(
     remote: Site, proxy: Proxy, broker: Broker, queue: str, keyed: bool, monkeypatch: pytest.MonkeyPatch
@@ -123,7 +123,7 @@ def test_only_a_crash_rewinds_the_database(site: PostgreSQL, broker: Broker, que
         assert consumer.rewinds == rewinds
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_keys_wait_after_a_crash_until_their_former_consumers_have_stopped(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

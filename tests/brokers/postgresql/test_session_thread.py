@@ -111,7 +111,7 @@ def test_notifications_of_other_programs_do_no_harm(site: PostgreSQL, broker: Br
     assert ids(consumer.next(queue, 1)) == [event.id]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_table_that_was_locked_for_long_costs_nobody_its_events(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +142,7 @@ def test_a_cancelled_event_leaves_no_claim_behind(site: PostgreSQL, broker: Brok
         eventually(lambda: not connection.execute("SELECT FROM postroom.claims").fetchall(), "no claim is left")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_rows_of_an_open_import_are_not_read_again_and_again(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,7 +173,7 @@ def test_the_rows_of_an_open_import_are_not_read_again_and_again(
     assert len(site.consumer().take(queue, rows)) == rows
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_look_finds_events_that_nobody_has_announced(
     site: PostgreSQL, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -181,7 +181,7 @@ def test_a_reader_of_recent_entries_that_has_found_none_follows_an_emptied_strea
     assert read_now(reader, 1) == [each.id for each in sent]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
     """It gives their offsets to new ones."""
     name = stream()
@@ -215,7 +215,7 @@ def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
         site.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_restored_dump_repeats_and_misses_nothing(site: PostgreSQL, broker: Broker) -> None:
     """The other server has lower transaction numbers than those in the tables, and comes to these later."""
     name = stream()

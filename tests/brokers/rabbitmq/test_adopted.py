@@ -63,7 +63,7 @@ def postroom(stage: Stage, *words: str) -> str:
     return stage.log(command)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [None, {"x-queue-type": "classic"}, QUORUM])
 def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: dict[str, str] | None) -> None:
     publish_the_old_way(
@@ -105,7 +105,7 @@ def test_a_publisher_declares_a_deleted_queue_as_it_was(stage: Stage, arguments:
     stage.until(lambda: stage.broker.figures("plain").ready == 2)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @either_form
 def test_an_event_that_kills_its_consumer_is_buried_and_no_other(
     stage: Stage, arguments: dict[str, str] | None
@@ -144,7 +144,7 @@ def test_its_events_move_to_another_broker(stage: Stage) -> None:
     new.end()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "form", "flags"), [(None, "classic", ["--if-empty", "plain"]), (QUORUM, "quorum", ["plain"])]
 )
@@ -170,7 +170,7 @@ def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(
     assert "queue plain: it is a" not in postroom(stage, "doctor")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_worker_that_may_not_declare_it_still_buries_a_killer(stage: Stage, rabbit_node: RabbitNode) -> None:
     publish_the_old_way(stage, {"do": "kill all", "n": "bad"})
     postroom(stage, "declare", "plain")

@@ -112,7 +112,7 @@ def test_a_consumer_sees_another_although_their_queue_answers_late(
     assert counted[0].consumer_count == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_busy_channel_is_not_mistaken_for_a_queue_that_answers_late(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +135,7 @@ def test_a_busy_channel_is_not_mistaken_for_a_queue_that_answers_late(
     assert len(asked) < 45  # On a busy machine, some replies really are late.
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_slow_network_is_not_mistaken_for_a_queue_that_answers_late(
     rabbit_node: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,7 +66,7 @@ class WaitingClock(selectors.DefaultSelector):
         return ready
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_five_hundred_consumers_do_not_storm() -> None:
     """Once the first attempts are over, each consumer tries every 2 s on average, and in no second do all come."""
     fleet = 500
@@ -95,7 +95,7 @@ def test_five_hundred_consumers_do_not_storm() -> None:
     assert all(50 <= attempts[second] <= 0.7 * fleet for second in (4, 5, 6)), attempts
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_publishers_do_not_storm_either(door: Door) -> None:
     """Not even while something is to be published all the time."""
     brokers = [RabbitMQBroker(f"amqp://guest@127.0.0.1:{door.port}/", None) for _ in range(20)]
@@ -117,7 +117,7 @@ def test_publishers_do_not_storm_either(door: Door) -> None:
     assert door.busiest(since + 1) <= 2.5 * len(brokers)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_fleet_is_back_soon(rabbit_node: RabbitNode) -> None:
     """Of the two hosts of the URL one is away all the time."""

@@ -130,7 +130,7 @@ def site(
     its.end()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_who_is_not_trusted_is_refused_with_the_reason(site: Site) -> None:
     cases = (
         (site.url(site.second.ca), "its certificate is not trusted"),

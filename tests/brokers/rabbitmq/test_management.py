@@ -59,7 +59,7 @@ def command(node: RabbitNode, folder: Path, *words: str, management: str) -> "su
     return forked.run(["-m", "postroom", *words], folder, environment)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.usefixtures("steady_rates")
 def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, broker: Broker) -> None:
     publish(broker, "counted", 2000)  # enough for several samples, which the rate needs
@@ -96,7 +96,7 @@ def test_numbers_that_may_be_old_come_from_the_samples(node: RabbitNode, broker:
     assert not figures().paused
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_queues_are_known_without_an_application(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     publish(broker, "known", 3)
     pika_connection = pika.BlockingConnection(pika.URLParameters(node.url))
@@ -151,7 +151,7 @@ def test_it_is_asked_again_after_a_failure(
     proxy.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_doctor_tells_that_it_answers(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     publish(broker, "looked-at", 1)
     told = command(node, tmp_path, "doctor", management=node.management_url).stdout
@@ -174,7 +174,7 @@ def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
         connect("amqp://app@mq1", None, url)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ does not compare arguments that it does not know, and says nothing of policies."""
     broker.declare("hidden")
@@ -197,7 +197,7 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
     connection.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """A policy for all queues, as many companies have one, reaches the delay queues and the shards too."""
     node.evaluate("application:set_env(rabbit, quorum_tick_interval, 1000)")  # for the queues that follow
@@ -233,7 +233,7 @@ def rabbit_version(node: RabbitNode) -> tuple[int, ...]:
     return tuple(int(number) for number in node.evaluate("rabbit:product_version()").strip('"').split(".")[:2])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ leaves it so if its only node is killed while it creates the queue."""
     with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
@@ -252,7 +252,7 @@ def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Pa
     assert broker.figures("cut-off").dead == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.usefixtures("steady_rates")
 def test_shards_and_urgent_queues_count_for_in_hand_and_rate(node: RabbitNode, broker: Broker) -> None:
     broker.declare("spread")

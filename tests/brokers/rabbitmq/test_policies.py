@@ -263,7 +263,7 @@ TABLE = {
 }
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
 def test_a_policy_is_harmless_or_reported_before_it_does_harm(
     host: Host, name: str, monkeypatch: pytest.MonkeyPatch
@@ -300,7 +300,7 @@ def test_the_reference_has_the_same_table() -> None:
     }
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [1, 4], ids=["odd delay", "even delay"])
 def test_a_full_queue_that_holds_up_the_delays_of_others_is_reported(
     host: Host, delay: int, monkeypatch: pytest.MonkeyPatch
@@ -323,7 +323,7 @@ def test_a_full_queue_that_holds_up_the_delays_of_others_is_reported(
     assert (host.broker.delayed(), host.broker.without_queue()) == (0, {})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_check_and_doctor_name_a_policy_or_say_that_they_cannot_see_it(host: Host, tmp_path: Path) -> None:
     host.publish()
     host.restrict({"expires": 3_600_000}, "dead$")
@@ -336,7 +336,7 @@ def test_check_and_doctor_name_a_policy_or_say_that_they_cannot_see_it(host: Hos
     assert (status, "warning  policies: they are unknown" in told) == (0, True), told
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_low_delivery_limit_is_a_problem_for_an_adopted_queue(host: Host) -> None:
     with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
         connection.channel().queue_declare("mails", durable=True, arguments={"x-queue-type": "quorum"})
@@ -364,7 +364,7 @@ def test_a_negative_delivery_limit_is_no_limit(host: Host) -> None:
         assert read_only.risk_of_sweeping("mails") is None
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_logs_that_dead_letters_are_deleted(host: Host, caplog: pytest.LogCaptureFixture) -> None:
     host.bury(1)
     host.restrict({"max-length": 3})
@@ -374,7 +374,7 @@ def test_a_consumer_logs_that_dead_letters_are_deleted(host: Host, caplog: pytes
     assert caplog.text.count("mails still has 3 dead letters after one was added") == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_delays_take_only_the_queues_that_they_need(rabbit_node: RabbitNode) -> None:
     url = rabbit_node.add_vhost("few-queues")
     rabbit_node.evaluate('ok = rabbit_vhost_limit:set(<<"few-queues">>, [{<<"max-queues">>, 12}], <<"tests">>)')
@@ -402,7 +402,7 @@ def test_delay_queues_that_cannot_be_probed_are_not_checked(host: Host) -> None:
     assert host.broker.hazards() == host.broker.unchecked_hazards() == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("namespace", ["", "shop"])
 def test_the_documented_policy_for_long_jobs_covers_a_queue_with_its_shards_and_urgent_queues(
     host: Host, namespace: str

@@ -118,7 +118,7 @@ def test_each_thread_keeps_its_order_over_many_windows(broker: RabbitMQBroker, q
         assert [each for each in found if each in wanted] == [each.id for each in mine]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_the_socket_does_not_take_at_once_follows(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,7 +141,7 @@ def test_what_the_socket_does_not_take_at_once_follows(
     assert whole(broker, queue, sent)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_fork_while_other_threads_write(broker: RabbitMQBroker, queue: str) -> None:
     stop = threading.Event()
     counts = [0] * 4
@@ -208,7 +208,7 @@ def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, que
     assert set(confirmed) <= found <= set(confirmed) | set(unsure)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_exceptions_from_outside_amid_publishing(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
@@ -260,7 +260,7 @@ def test_exceptions_from_outside_amid_publishing(
     assert set(confirmed) <= found
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_first_publish_after_a_reset_while_idle(distant: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
     for _ in range(5):
         distant.publish(queue, [message()], 0, 30)
@@ -271,7 +271,7 @@ def test_the_first_publish_after_a_reset_while_idle(distant: RabbitMQBroker, pro
     assert distant.purge(queue) == 10
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_first_publish_after_the_connection_died_in_silence(
     distant: RabbitMQBroker, proxy: Proxy, queue: str
 ) -> None:
@@ -328,7 +328,7 @@ def test_a_publish_into_a_dead_connection_is_unknown_in_time(
     assert time.monotonic() - started < 5
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_full_queue_refuses_and_the_error_names_which(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str
 ) -> None:
@@ -371,7 +371,7 @@ def test_queues_beyond_the_channels_take_turns(
     assert [broker.purge(name) for name in names] == [4] * 12
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_threads_write_by_tls_as_well(rabbit_node: RabbitNode, queue: str, tmp_path: Path) -> None:
     subprocess.run(
         [

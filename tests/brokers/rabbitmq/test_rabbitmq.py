@@ -549,7 +549,7 @@ def test_prefetch_changes_under_load(broker: RabbitMQBroker, queue: str) -> None
     assert broker.figures(queue).ready == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_delays_do_not_hold_each_other_up(broker: RabbitMQBroker, queue: str) -> None:
     seconds = [5, 1, 3, 2, 1, 5, 2, 3, 0.2]
     broker.publish(queue, [message()], 1, 10)  # makes the ladder
@@ -578,7 +578,7 @@ def test_delays_do_not_hold_each_other_up(broker: RabbitMQBroker, queue: str) ->
     consuming(broker, body)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_many_retries_do_not_end_the_event(broker: RabbitMQBroker, queue: str) -> None:
     """RabbitMQ drops a message that passes a queue again, when its x-death is sent along."""
     broker.publish(queue, [message()], 0, 30)
@@ -673,7 +673,7 @@ def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, que
     assert not broker.figures(queue).paused
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_alarm_stops_retries_but_not_acknowledgements(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:

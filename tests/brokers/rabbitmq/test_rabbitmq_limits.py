@@ -86,7 +86,7 @@ def test_an_error_with_a_long_name_fits_into_a_reply() -> None:
     assert len(str(of_error("X" * 5000, "text").headers[h.ERROR])) == 255
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_messages_beyond_the_servers_limit(rabbit_node: RabbitNode, caplog: pytest.LogCaptureFixture) -> None:
     """An event that came before the limit was lowered is buried by RabbitMQ itself, when no copy of it is taken."""
     queue = "small-messages"

@@ -89,7 +89,7 @@ def message() -> Message:
     return Message(new_id(), b"{}", {}, time.time())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_is_not_declared_is_said_with_who_may(accounts: Accounts, stage: Stage) -> None:
     """And a worker may be kept to its own queues."""
     accounts.start_over()
@@ -114,7 +114,7 @@ def test_what_is_not_declared_is_said_with_who_may(accounts: Accounts, stage: St
     accounts.node.set_permissions("prod", "shop-worker", *wide)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_one_declares_one_runs_and_one_publishes(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "--app", "tests.apps.surrounded")
     consumer = stage.consumer("--queue", "single", "--queue", "several", app="tests.apps.surrounded")
@@ -186,7 +186,7 @@ def test_who_may_not_declare_sends_delayed_events_by_the_queue_itself(accounts: 
     web.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_who_may_not_declare_goes_on_with_what_an_older_version_has_declared(accounts: Accounts) -> None:
     """That version has no exchange ``KNOWN``. ``shop-maker`` may make the queue, but not this exchange."""
     url = accounts.node.add_vhost("upgraded")
@@ -268,7 +268,7 @@ def test_neither_may_do_what_is_for_people(accounts: Accounts, account: str) -> 
     broker.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_two_workers_do_not_share_dead_letters(accounts: Accounts) -> None:
     """They may not make the queue by which administrators take turns."""
     deploy, *workers = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "worker", "worker"))
@@ -328,7 +328,7 @@ def test_a_permission_that_a_publisher_lacks_is_named(accounts: Accounts) -> Non
     broker.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_worker_that_may_not_ask_for_its_queues(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -373,7 +373,7 @@ def test_a_worker_that_may_not_ask_for_its_queues(
         broker.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_live_events_work_with_these_accounts(accounts: Accounts) -> None:
     deploy, web, worker = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "web", "worker"))
     first = deploy.newest("live.stream")

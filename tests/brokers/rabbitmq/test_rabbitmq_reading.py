@@ -65,7 +65,7 @@ def host(rabbit_node: RabbitNode) -> Iterator[Host]:
     rabbit_node.delete_vhost(its.name)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ['{"delivery-limit": 1}', '{"delivery-limit": 2, "max-length": 3}'])
 def test_dead_letters_outlast_a_delivery_limit(host: Host, policy: str) -> None:
     host.set_policy(policy)
@@ -75,7 +75,7 @@ def test_dead_letters_outlast_a_delivery_limit(host: Host, policy: str) -> None:
         assert ids(letters(host.broker, "mails")) == buried
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_more_dead_letters_than_one_consumer_holds_keep_their_order(host: Host) -> None:
     host.set_policy('{"delivery-limit": 1}')
     buried = host.bury(PREFETCH + 100)
@@ -93,7 +93,7 @@ def test_ready_events_outlast_a_delivery_limit(host: Host) -> None:
     assert (figures.ready, figures.dead) == (3, 0)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [LIMIT, '{"message-ttl": 100}'])
 def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str) -> None:
     host.set_policy(policy, "delay")
@@ -116,7 +116,7 @@ def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
         assert ids(consumer.take("mails", 1)) == [sent.id]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_events_without_a_queue_outlast_a_delivery_limit(host: Host) -> None:
     async def delete(connection: Connection) -> None:
         await (await connection.channel()).call("queue_delete", queue="mails")
@@ -183,7 +183,7 @@ def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: 
     assert ids(letters(host.broker, "mails")) == buried
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("held", "act"),
     [
@@ -274,7 +274,7 @@ def test_dead_letters_outlast_a_queue_that_refuses_their_copies(host: Host) -> N
         assert sorted(ids(letters(host.broker, "mails"))) == sorted(buried)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> None:
     host.set_policy('{"delivery-limit": 1}')
     expected = host.bury()
@@ -335,7 +335,7 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
     assert ids(found) == [large.id]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_peeking_at_many_suspects_duplicates_none(host: Host) -> None:
     """Each is replaced by a copy, and a quorum queue may drop a burst of acknowledgements before a close."""
     suspects = [Message(new_id(), b"null", {"postroom-suspect": True}, time.time()) for _ in range(500)]

@@ -43,7 +43,7 @@ def fill(add) -> None:
     eventually(is_refused, "the queue is full")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node) -> None:
     queue = new_queue()
     broker.publish(queue, sent := messages(2), 0, 30)
@@ -107,7 +107,7 @@ def test_an_event_near_the_limit_of_which_no_copy_is_accepted_is_not_returned(
     eventually(lambda: broker.figures(queue).ready == 1, "it is in its queue")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_copy_for_a_full_queue_is_delayed(broker, consumer, rabbit_node) -> None:
     queue = new_queue()
     broker.publish(queue, messages(1), 0, 30)

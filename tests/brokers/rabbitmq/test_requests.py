@@ -80,7 +80,7 @@ class Foreign:
         self._connection.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("replies", ["amq.rabbitmq.reply-to", "a-queue-of-its-own"])
 def test_a_foreign_program_asks(stage: Stage, rabbit_node: RabbitNode, replies: str) -> None:
     stage.consumer("--queue", "asks", app=APP)

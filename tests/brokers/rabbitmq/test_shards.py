@@ -58,7 +58,7 @@ def test_a_key_has_its_shard_for_ever() -> None:
     assert len({topology.target("q", {KEY: key}) for key in KEYS}) == 16
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_no_shard_is_left_over_by_a_member_that_takes_none(
     broker: RabbitMQBroker, queue: str, foreign: "pika.adapters.blocking_connection.BlockingChannel"
 ) -> None:
@@ -82,7 +82,7 @@ def test_no_shard_is_left_over_by_a_member_that_takes_none(
     consumer.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_shares_follow_who_comes_and_goes(broker: RabbitMQBroker, queue: str) -> None:
     consumers = [Consumer(broker) for _ in range(3)]
 
@@ -109,7 +109,7 @@ def test_shares_follow_who_comes_and_goes(broker: RabbitMQBroker, queue: str) ->
         consumer.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_shard_that_is_given_up_while_it_is_subscribed_to_can_be_taken_up_again(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,7 +132,7 @@ def test_a_shard_that_is_given_up_while_it_is_subscribed_to_can_be_taken_up_agai
     consumer.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_pause_reaches_all_shards_and_figures_count_them(broker: RabbitMQBroker, queue: str) -> None:
     broker.declare(queue, keys=True)
     consumer = Consumer(broker)
@@ -148,7 +148,7 @@ def test_a_pause_reaches_all_shards_and_figures_count_them(broker: RabbitMQBroke
     consumer.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_queue_that_has_no_keys_any_more_still_empties_its_shards(broker: RabbitMQBroker, queue: str) -> None:
     publish(broker, queue)
     consumer = Consumer(broker)
@@ -162,7 +162,7 @@ def test_a_queue_that_has_no_keys_any_more_still_empties_its_shards(broker: Rabb
     consumer.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_standby_is_owed_nothing(broker: RabbitMQBroker, queue: str) -> None:
     """What waits behind another consumer's full hand does not make this one deaf."""
     first, second = Consumer(broker), Consumer(broker)
@@ -178,7 +178,7 @@ def test_a_standby_is_owed_nothing(broker: RabbitMQBroker, queue: str) -> None:
     second.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_is_on_its_way_when_a_shard_is_given_up_keeps_its_place(broker: RabbitMQBroker, queue: str) -> None:
     """The acknowledgements make RabbitMQ send more, to a consumer that is about to leave."""
     sent = [Message(new_id(), b"{}", {KEY: "a"}, time.time()) for _ in range(600)]
@@ -207,7 +207,7 @@ def ready_in_shards(broker: RabbitMQBroker, queue: str) -> int:
     return sum(ready for name, (ready, _) in places.items() if name not in (queue, topology.urgent(queue)))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_delayed_events_of_a_limited_queue_reach_their_shard_without_a_consumer(
     broker: RabbitMQBroker, queue: str
 ) -> None:
@@ -229,7 +229,7 @@ def test_delayed_events_of_a_limited_queue_reach_their_shard_without_a_consumer(
     assert {each.id for _, each in broker.peek_delayed(queue, 10)} == {retried.id, delayed.id}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_delayed_events_wait_for_deleted_shards(
     broker: RabbitMQBroker, queue: str, foreign: "pika.adapters.blocking_connection.BlockingChannel"
 ) -> None:
@@ -242,7 +242,7 @@ def test_delayed_events_wait_for_deleted_shards(
     assert broker.cancel(queue, event.id, running=False)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_shard_is_taken_over_after_its_former_consumer_has_had_time_to_stop(
     broker: RabbitMQBroker, queue: str, rabbit_node: RabbitNode
 ) -> None:
@@ -261,7 +261,7 @@ def test_a_shard_is_taken_over_after_its_former_consumer_has_had_time_to_stop(
     second.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_gets_its_own_events_back_at_once(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -287,7 +287,7 @@ def test_urgent_events_of_an_empty_shard_come_in_order(broker: RabbitMQBroker, q
     consumer.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_standby_passes_on_no_urgent_events(
     broker: RabbitMQBroker,
     queue: str,
@@ -319,7 +319,7 @@ def test_a_standby_passes_on_no_urgent_events(
     standby.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_acknowledgements_just_before_a_shard_is_given_up_count(broker: RabbitMQBroker, queue: str) -> None:
     broker.publish(queue, [Message(new_id(), b"{}", {KEY: "a"}, time.time()) for _ in range(250)], 0, 30)
     first, second = Consumer(broker), Consumer(broker)
@@ -338,7 +338,7 @@ def test_acknowledgements_just_before_a_shard_is_given_up_count(broker: RabbitMQ
     second.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_queues_without_a_leader_stop_no_others(broker: RabbitMQBroker, queue: str, rabbit_node: RabbitNode) -> None:
     """RabbitMQ leaves them so if its only node is killed just after creating them. Once they are deleted, the
     consumer declares them again."""

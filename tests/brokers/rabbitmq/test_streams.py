@@ -35,7 +35,7 @@ async def replaced(broker: Broker, name: str, replace: Callable[[], Awaitable[No
     broker.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_stream_deleted_in_rabbitmq(rabbit_node: RabbitNode) -> None:
     broker = RabbitMQBroker(rabbit_node.url, None)
@@ -149,7 +149,7 @@ def test_a_reader_outlasts_a_refused_login(rabbit_node: RabbitNode, caplog: pyte
     broker.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_node_without_replicas_gets_no_cancelled_events(rabbit_installed: None) -> None:
     with RabbitCluster() as cluster:

@@ -90,7 +90,7 @@ def test_a_queue_that_is_declared_otherwise_is_refused_by_its_difference(
     assert difference in json.loads(listed.stdout)["queues"][0]["error"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: RabbitNode, tmp_path: Path) -> None:
     declare(rabbit_node, "tasks", {"x-message-ttl": 5})
     consumer = stage.consumer("--queue", "tasks")
@@ -102,7 +102,7 @@ def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: 
         connection.channel().queue_delete("tasks")  # other tests' workers have one too
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_last_places_of_a_virtual_host_are_used_and_then_its_limit_is_named(
     rabbit_node: RabbitNode, queue: str
 ) -> None:

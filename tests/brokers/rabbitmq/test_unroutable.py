@@ -91,7 +91,7 @@ def delete(url: str, *, queues: tuple[str, ...] = (), exchanges: tuple[str, ...]
 class TestMissingQueues:
     """Each of these tests leaves no delayed events."""
 
-    @pytest.mark.medium
+    @pytest.mark.slow
     def test_a_deleted_queue_stops_no_others_and_gets_its_events_when_it_exists_again(
         self, broker: RabbitMQBroker, start: Callable[[], Consumer], url: str
     ) -> None:
@@ -122,7 +122,7 @@ class TestMissingQueues:
         consumer.ack(came)
         eventually(lambda: broker.delayed() == 0)
 
-    @pytest.mark.medium
+    @pytest.mark.slow
     def test_an_event_that_reaches_its_queue_waits_nowhere_else(self, broker: RabbitMQBroker, url: str) -> None:
         """Also if the queue was deleted and declared again."""
         for _ in range(2):
@@ -132,7 +132,7 @@ class TestMissingQueues:
             delete(url, queues=("again",))
             broker.declare("again")
 
-    @pytest.mark.medium
+    @pytest.mark.slow
     def test_a_look_leaves_no_channel_open(
         self,
         broker: RabbitMQBroker,
@@ -156,7 +156,7 @@ class TestMissingQueues:
         assert len(looks[-1]._channels) < 10
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_an_older_version_left_stuck_is_freed(
     broker: RabbitMQBroker, start: Callable[[], Consumer], url: str
 ) -> None:
@@ -180,7 +180,7 @@ def test_what_an_older_version_left_stuck_is_freed(
     eventually(lambda: broker.figures("good").ready == 1)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_came_only_to_the_copies_while_rabbitmq_started_is_not_lost(
     broker: RabbitMQBroker, start: Callable[[], Consumer], url: str
 ) -> None:
@@ -216,7 +216,7 @@ def test_delay_queues_are_new_also_if_a_program_ends_while_it_makes_them(broker:
     assert broker._request(make_some)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_program_may_end_while_it_frees_them(
     broker: RabbitMQBroker, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -247,7 +247,7 @@ def test_a_program_may_end_while_it_frees_them(
     assert caught(url).message_count == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.usefixtures("rabbit_installed")
 def test_a_node_without_dead_letter_workers_is_reported_and_a_restart_frees_its_events() -> None:
     with RabbitNode() as node, closing(RabbitMQBroker(node.url, None)) as broker:

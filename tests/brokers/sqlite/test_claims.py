@@ -109,7 +109,7 @@ def test_headers_that_cannot_be_any_are_left_out(
     assert delivery.message.headers == kept
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_large_events_do_not_come_all_at_once(broker: SQLiteBroker, opened: Opened) -> None:
     for _ in range(8):
         large = messages(5)

@@ -129,7 +129,7 @@ def test_workers_and_programs_run_together_and_end_together(local: Project, run:
     assert all_gone(everybody)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., Running]) -> None:
     running = run("--grace", "1", web=["python", "-c", PARENT])
@@ -141,7 +141,7 @@ def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., Running])
     assert all_gone(everybody)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_ends_is_started_again_and_a_crash_loop_is_told(run: Callable[..., Running]) -> None:
     running = run(bad=["python", "-c", "print('out of cheese'); raise SystemExit(3)"])
     running.until(r"^bad     \| ended with status 3 after \d\.\d s; it is started again in \d\.\d s$")
@@ -166,7 +166,7 @@ def test_a_program_that_does_not_exist_is_told(run: Callable[..., Running]) -> N
     assert running.end() == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_killed_consumer_is_started_again(local: Project, run: Callable[..., Running]) -> None:
     running = run()
     running.until(r"consuming")

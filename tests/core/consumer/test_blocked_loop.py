@@ -27,7 +27,7 @@ def test_small_async_queues_share_an_executor_and_run_side_by_side(simulated):
     assert len({pid_of(simulated, queue) for queue in ["one", *others]}) == 5
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_other_queues_go_on_while_one_blocks_and_it_keeps_its_concurrency(stage):
     start(stage)
     stage.publish("one", {"do": "gate", "blocks": True, "n": "blocks"}, {"n": "next"})

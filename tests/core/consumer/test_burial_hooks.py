@@ -15,7 +15,7 @@ APP = "tests.apps.buried"
 STEPS = "tests.apps.buried_steps"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_it_is_called_for_every_reason(stage: Stage) -> None:
     """What another function raises is logged, and keeps it from nothing."""
     (failed,) = stage.publish("plain", {"do": "fail"})

@@ -88,7 +88,7 @@ def test_what_comes_while_an_executor_is_replaced_is_kept(stage: Stage) -> None:
     assert quiet
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_marked_event_waits_quietly_for_the_quarantine(stage: Stage) -> None:
     (bad,) = stage.publish("slow_start", {"do": "segfault"})
     stage.consumer("--queue", "slow_start", app="tests.apps.slow_start")

@@ -56,7 +56,7 @@ def test_from_its_publish_to_its_result(stage: Stage) -> None:
     stage.until(lambda: asyncio.run(aevent_status("kept_tasks", task)) == EventStatus("done", result=[9]))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     """Without Django it has no place for results, and says so before an event is lost."""

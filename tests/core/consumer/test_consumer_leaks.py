@@ -26,7 +26,7 @@ def test_no_descriptor_is_left_of_a_dead_executor(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_descriptors_are_not_inherited(stage: Stage) -> None:
     """An executor has its socket, its page, the broker it publishes to, and nothing of its consumer's."""
     consumer = stage.consumer("--queue", "two")

@@ -52,7 +52,7 @@ def publish_pages(stage: Stage, *events: dict[str, Any]) -> None:
         stage.publish("pages", event, headers={h.LIMIT_KEY: event["page"], h.UNIQUE_BY: "page"})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     """More than a consumer takes at once. Those that are published while one runs are not covered by that."""
     stage.consumer("--queue", "pages", app="tests.apps.limited")

@@ -9,7 +9,7 @@ import pytest
 from tests.core.consumer.stage import Stage, children
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_executor_that_was_suspended_keeps_the_order(stage: Stage) -> None:
     """After a second without progress other consumers may have what waits. There is none here."""
     consumer = stage.consumer("--queue", "plain")

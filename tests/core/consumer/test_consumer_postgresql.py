@@ -29,7 +29,7 @@ def stage(postgres_server: Postgres, tmp_path: Path) -> Iterator[Stage]:
     postgres_server.drop(name)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_after_a_failover_no_earlier_run_counts(postgres_installed: None, tmp_path: Path) -> None:
     """The replica may lack what the workers have written. One event was acknowledged on the old server, one finishes
     while no server is there, and one is still running when the consumer has reconnected."""
@@ -71,7 +71,7 @@ def test_a_consumer_in_process_repeats_an_event_once_after_a_crash(stage: Stage,
     assert stage.ns() == [1, 1]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_executor_with_another_broker_keeps_its_results_there(stage: Stage, postgres_server: Postgres) -> None:
     """The application's settings change, and an executor is replaced before the consumer is restarted."""
     postgres_server.create(other := new_queue())
@@ -108,7 +108,7 @@ def test_a_clean_restart_repeats_nothing_and_keeps_the_order(stage: Stage, postg
     assert (stage.ns("begin"), stage.ns("end")) == ([1, 2], [1, 2])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("network", ["refuses", "is silent"])
 def test_a_consumer_that_is_cut_off_stops_its_worker_before_another_starts_the_key(
     stage: Stage, postgres_server: Postgres, network: str
@@ -135,7 +135,7 @@ def test_a_consumer_that_is_cut_off_stops_its_worker_before_another_starts_the_k
     proxy.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_table_that_is_locked_for_long_stops_no_worker(stage: Stage) -> None:
     """The wait for the lock looks like a silent connection, but the consumer reconnects and keeps its key."""
     stage.consumer("--queue", QUEUE, app=APP)

@@ -68,7 +68,7 @@ def test_a_stop_gives_back_what_waits(stage: Stage) -> None:
     assert [len(stage.dead("plain")), stage.broker.figures("plain").ready] == [0, 4]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_look_is_held_against_nobody(stage: Stage) -> None:
     stage.broker.pause("plain")
     consumer = stage.consumer("--queue", "plain")
@@ -82,7 +82,7 @@ def test_a_look_is_held_against_nobody(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     first = stage.consumer("--queue", "plain")
     stage.publish("plain", *({"n": n} for n in range(300)))
@@ -150,7 +150,7 @@ def test_in_process_an_outcome_outlives_its_connection(stage: Stage, rabbit_node
     assert stage.broker.figures("plain").ready == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_stop_counts_what_waits_once_at_most(stage: Stage) -> None:
     """Twice would make suspects of events that no worker has ever seen."""
     consumer = stage.consumer("--queue", "plain")
@@ -165,7 +165,7 @@ def test_a_stop_counts_what_waits_once_at_most(stage: Stage) -> None:
     assert max(returns(stage.url, "plain", 49)) <= 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_queue_that_is_deleted_under_its_worker(stage: Stage) -> None:
     """It is made again and consumed; what was in hand is finished, and its neighbour notices nothing."""
     consumer = stage.consumer("--queue", "plain", "--queue", "threads")
@@ -198,7 +198,7 @@ def returns(url: str, queue: str, count: int) -> list[int]:
         connection.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_foreign_messages_that_do_not_fit_when_published_again(stage: Stage) -> None:
     """They are retried, buried or answered, and the events behind them are done."""
     long: Any = b"\xff" * 100  # as U+FFFD it would take 300 bytes, and 255 are the limit
@@ -247,7 +247,7 @@ def test_foreign_headers_of_every_kind(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_events_without_the_key_of_unique_by_all_run(stage: Stage) -> None:
     """Of another program, and from a time when the queue had a limit instead."""
     stage.publish("pages", *({"n": number} for number in range(5)))
@@ -257,7 +257,7 @@ def test_events_without_the_key_of_unique_by_all_run(stage: Stage) -> None:
     assert sorted(stage.ns()) == list(range(10))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     """With two consumers, of which one may have both pages, and more events than they take at once."""
     for _ in range(2):
@@ -271,7 +271,7 @@ def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     assert sorted(stage.ns()) == ["a0", "a300", "b0", "b300"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_key_moves_only_after_a_disconnected_consumer_has_stopped_it(stage: Stage, rabbit_node: RabbitNode) -> None:
     proxy = Proxy(rabbit_node.port)
     stage.broker.declare("ordered_threads", keys=True)

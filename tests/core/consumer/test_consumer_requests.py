@@ -63,7 +63,7 @@ def ask(do: str, queue: str = "asks", timeout: float = PATIENCE, **more: Any) ->
     return queue_json_request(queue, {"do": do, **more}, timeout=timeout)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_each_kind_of_worker_returns_is_the_reply(stage: Stage) -> None:
     consumer(stage, "asks", "asks_class", "asks_async", "asks_on")
     assert ask("user") == {"name": "Ada", "visits": 1}
@@ -134,7 +134,7 @@ def test_what_is_buried_is_told_too(stage: Stage) -> None:
     assert not any(h.REPLY_TO in letter.headers or h.DEADLINE in letter.headers for letter in stage.dead("asks"))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:
@@ -152,14 +152,14 @@ def test_a_retry_is_a_retry_until_the_deadline(stage: Stage) -> None:
     stage.until(lambda: stage.empty("asks"))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_soft_time_limit_is_an_error(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed, match="raised TimeLimitReached: over its limit of 2 s"):
         ask("slow", seconds=10)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_no_reply_in_time(stage: Stage) -> None:
     """Nobody consumes. When somebody does, it is not begun: nobody waits."""
     queue_json_publish("asks", {"n": "event"})  # first, because the timeouts leave no time to create the queue
@@ -194,7 +194,7 @@ def test_an_ordinary_event_gets_no_reply_and_may_return_what_it_likes(stage: Sta
     assert stage.reasons("asks").keys() == {bad}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_it_waits_while_the_workers_are_restarted(stage: Stage) -> None:
     first = consumer(stage)
     answers: list[Any] = []
@@ -294,7 +294,7 @@ queue_json_request("asks", {"do": "gate"}, timeout=float(sys.argv[2]))
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_caller_that_is_killed_leaves_nothing_behind(stage: Stage, request: pytest.FixtureRequest) -> None:
     consumer(stage)
     ask("ok")

@@ -114,7 +114,7 @@ def check(pool):
                 assert its == each or pool.threads(executor) == pool.size.threads, "a thread is idle"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(sizes, st.lists(st.tuples(durations, options), min_size=1, max_size=5), steps)
 def test_no_bound_is_exceeded_and_no_thread_is_idle_while_an_event_waits(size, workers, steps):

@@ -71,7 +71,7 @@ def test_a_broker_in_memory_is_refused(stage: Stage) -> None:
     assert "memory:// lives in one process" in stage.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_module_that_breaks_and_is_mended(stage: Stage) -> None:
     app = stage.folder / "mended_app.py"
     app.write_text(GOOD)

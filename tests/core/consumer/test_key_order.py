@@ -182,7 +182,7 @@ def test_in_process(simulated: SimulatedStage) -> None:
     assert simulated.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stage: Stage) -> None:
     """Not on RabbitMQ, where no note can be made of it in its place: there it runs alone, again and again."""
     if stage.url.startswith("amqp"):

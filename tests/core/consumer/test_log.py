@@ -37,7 +37,7 @@ def test_not_a_line_for_each_event_unless_it_is_asked_for(stage: Stage) -> None:
     assert good not in stage.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_each_event_has_its_duration(stage: Stage) -> None:
     """Also where the next one takes long, so that the executor reports them later; and with --in-process."""
     for place in ((), ("--in-process",)):

@@ -24,7 +24,7 @@ def let_times_pass(stage: Stage, times: int = 15) -> None:
     stage.until(lambda: len(stage.ns("all")) >= before + times)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_hang_and_a_pause_leave_no_backlog_and_the_schedule_goes_on(anywhere: Stage) -> None:
     stage, prefix = anywhere, new_queue()
     queue = f"{prefix}-often"

@@ -34,7 +34,7 @@ def run(project: Project, tmp_path: Path) -> Iterator[Run]:
         each.communicate()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_another_project_consumes_the_same_queue(project: Project, run: Run) -> None:
     project.ok("declare", project.invites)
     run("monday", "shop")

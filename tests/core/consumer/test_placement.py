@@ -196,7 +196,7 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_failed_start_resets_the_attempts_of_an_ordered_event_on_rabbitmq(rabbit_vhost, tmp_path, request):
     stage = Stage(tmp_path, rabbit_vhost)

@@ -26,7 +26,7 @@ class Faulty(MemoryBroker):
         return super().newest(stream)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_it_goes_on_after_an_unexpected_exception(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_until_it_has_published())
     assert "report: its schedule has failed, and begins again" in caplog.text
@@ -36,7 +36,7 @@ async def _until_it_has_published() -> None:
     await _publish_with(Faulty(), Schedule(seconds=0.2))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_schedule_that_returns_begins_now(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_replace_and_return())
     assert "another consumer" not in caplog.text

@@ -93,7 +93,7 @@ def test_more_consumers_speed_up_a_backlog(seed):
     assert len(model.run(450).starts) == 1000
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_ten_times_the_backlog_is_not_ten_times_the_load():
     def postponed_per_second(backlog):
         model = Model(60, backlog).run(100)

@@ -9,7 +9,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, alive
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queue", "do"),
     [
@@ -34,7 +34,7 @@ def test_the_soft_limit_is_a_failed_attempt(stage: Stage, queue: str, do: str) -
     stage.until(lambda: "good" in stage.ns() or any(e["ns"] == ["good"] for e in stage.effects("batch done")))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
     stage.publish("unhurried", {"do": "gate"})
     consumer = stage.consumer("--queue", "unhurried")
@@ -46,7 +46,7 @@ def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
     assert log.count("acts.py") >= 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_stacks_are_logged_even_if_a_worker_holds_the_gil(stage: Stage) -> None:
     stage.publish("unhurried", {"do": "in C"})
     consumer = stage.consumer("--queue", "unhurried", "--grace", "0.3", "--kill-after", "30")
@@ -65,7 +65,7 @@ def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: Simul
     assert "the stacks of all threads" not in simulated.log(consumer)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queue", "where"),
     [("unhurried", "in gate"), ("unhurried_tasks", "in sleep")],
@@ -128,7 +128,7 @@ def test_a_hard_limit_ends_the_whole_group(stage: Stage) -> None:
     stage.until(lambda: not alive(child))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_decoding_is_limited_too(stage: Stage) -> None:
     """A validator that never returns, and one that segfaults, in a batch."""
     bad = stage.publish("guarded", {"how": "spin"}, {"how": "segfault"}, {"how": "key error"})

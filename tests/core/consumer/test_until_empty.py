@@ -42,7 +42,7 @@ def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywher
     assert stage.broker.delayed() == 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @MODES
 def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     anywhere.publish("limited", *({"n": n} for n in range(4)))
@@ -133,7 +133,7 @@ def test_an_import_that_kills_its_process_is_a_failure(stage):
     assert "cannot be imported: the executor exited with status 3" in stage.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @MODES
 def test_an_outbox_that_cannot_be_read_is_a_failure(stage, mode):
     assert run(stage, ["plain"], *mode, impatient=True, SHOP="missing/shop.db") == 1, stage.log()

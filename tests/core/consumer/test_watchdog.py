@@ -56,7 +56,7 @@ def swallower(rabbit_node: RabbitNode) -> Iterator[Swallower]:
     its.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_new_subscription_mends_it(rabbit_stage: Stage, swallower: Swallower) -> None:
     consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url))
@@ -69,7 +69,7 @@ def test_a_new_subscription_mends_it(rabbit_stage: Stage, swallower: Swallower) 
     assert rabbit_stage.broker.figures("plain").ready == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_endpoint_tells_that_it_is_deaf_and_so_do_the_checks(rabbit_stage: Stage, swallower: Swallower) -> None:
     (port,) = free_ports(1)
@@ -153,7 +153,7 @@ def test_it_stays_healthy_while_the_broker_hangs(simulated: SimulatedStage, monk
     assert simulated.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_systemd_hears_nothing_while_it_is_deaf(rabbit_stage: Stage, swallower: Swallower) -> None:
     name = f"postroom-test-{os.getpid()}"
@@ -176,7 +176,7 @@ def test_systemd_hears_nothing_while_it_is_deaf(rabbit_stage: Stage, swallower: 
     rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").ready == 5)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_it_is_not_deaf_that_has_its_hands_full_or_is_paused(rabbit_stage: Stage) -> None:
     """Two long jobs at two consumers, and others that wait behind them; then a pause."""

@@ -49,7 +49,7 @@ def test_middleware_and_on_buried_run_on_the_loop_for_both_kinds_of_worker(stage
     assert all(each["on_its_loop"] for each in stage.effects("around") + stage.effects("buried"))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_time_limit_of_a_synchronous_worker_cancels_its_async_middleware(stage: Stage) -> None:
     (stalled,) = stage.publish("hasty", {"n": 1}, headers={"stall": True})
     stage.consumer("--queue", "hasty", app=APP)

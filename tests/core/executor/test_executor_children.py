@@ -13,7 +13,7 @@ from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage, children
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="only Linux tells what a process has inherited")
 @pytest.mark.parametrize(
     "flags",

@@ -39,7 +39,7 @@ def test_small_queues_share_an_executor(simulated: SimulatedStage) -> None:
     assert len(simulated.effects("start")) == len(simulated.effects("stop")) == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     """None waits in one consumer's hand while the other is idle: neither at first, nor when fast ones turn slow."""
     first = stage.consumer("--queue", "plain")

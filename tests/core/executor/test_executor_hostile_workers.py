@@ -82,7 +82,7 @@ def test_what_a_worker_started_ends_with_its_executor(stage: Stage) -> None:
     stage.until(lambda: not alive(child))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_executor_that_begins_nothing_is_replaced(stage: Stage) -> None:
     """It was stopped with no event in hand, so no time limit runs."""
     stage.publish("threads", {"n": 0})
@@ -106,7 +106,7 @@ def test_a_signal_handler_that_outlives_its_event(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_parent_that_has_blocked_or_ignores_signals(stage: Stage) -> None:
     (stage.folder / "start.py").write_text(
         "import os, signal, sys\n"

@@ -31,7 +31,7 @@ def test_each_process_runs_them_once_around_its_workers(stage: Stage, flags: tup
     assert "imports the application itself" not in stage.log(), "a lifespan does not prevent forking"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "reason"),
     [

@@ -134,7 +134,7 @@ def test_merging_keeps_every_attempt_and_old_ones_are_deleted(broker, store):
     assert len(broker.history_tables().candidates(None, 0, time.time())) == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @in_tables
 def test_the_history_stays_within_its_size_and_admits_what_it_has_deleted(broker):
     store = HistoryStore(broker, HistoryOptions(size=3_000_000))
@@ -197,6 +197,7 @@ def test_a_reader_of_a_stream_pages_backwards_and_admits_what_it_has_not_loaded(
     assert all(each.ended <= gap.until for each in everything if each not in loaded)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broker", TABLES[1:], indirect=True)
 def test_an_open_transaction_pauses_the_history_before_it_outgrows_its_size(broker):
     store = HistoryStore(broker, HistoryOptions(size=3_000_000))

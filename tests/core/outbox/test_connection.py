@@ -66,7 +66,7 @@ def doors(database: Database) -> Iterator[list[Any]]:
     engine.dispose()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_commit_publishes_and_a_rollback_does_not(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     with doors(database) as handed_over, shop.relaying():
         expected: list[Any] = []

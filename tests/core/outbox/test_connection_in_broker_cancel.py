@@ -126,6 +126,7 @@ def test_an_event_that_becomes_due_before_the_commit(address: str, broker: Broke
     assert waiting(broker) == []
 
 
+@pytest.mark.slow
 def test_events_that_a_consumer_has_in_hand(address: str, broker: Broker, jobs: Queue[Any], app: App) -> None:
     queue_json_publish_many(jobs, ["quick"] * 50)  # after these, the consumer takes events ahead
     ids = {name: queue_json_publish(jobs, name) for name in ("slow1", "cancelled", "slow2", "last")}
@@ -143,6 +144,7 @@ def test_events_that_a_consumer_has_in_hand(address: str, broker: Broker, jobs: 
     assert app.ran()[50:] == ["slow1", "interrupted", "slow2", "last"]
 
 
+@pytest.mark.slow
 def test_a_flow_that_waits(app: App) -> None:
     with app.consuming():
         subprocess.run([sys.executable, "-c", CANCEL_A_FLOW], cwd=app.folder, env=app.env, check=True)

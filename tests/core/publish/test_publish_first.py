@@ -13,7 +13,7 @@ from tests.core.publish.conftest import Place
 THREADS = 20
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [4, pytest.param(40, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("who", "events"), [("threads", THREADS), ("signal", 2)])
 def test_others_publish_during_the_first_publish(place: Place, processes: int, who: str, events: int) -> None:

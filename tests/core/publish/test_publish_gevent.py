@@ -65,7 +65,7 @@ def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: 
         server.wait(PATIENCE)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_many_greenlets_publish_and_ask(place: Place, broker: Broker, get: Get) -> None:
     with ThreadPoolExecutor(30) as browsers:
         published = list(browsers.map(get, [f"/publish?{number}" for number in range(300)]))

@@ -123,7 +123,7 @@ def test_a_server_that_does_not_answer(database: Database, broker: Broker) -> No
     broker.publish("mails", [message()], 0, PATIENCE)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_timeout_names_why_the_earlier_attempts_have_failed(
     postgres_server: Postgres, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,7 +137,7 @@ def test_a_timeout_names_why_the_earlier_attempts_have_failed(
         timed_out.set()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_without_a_server(postgres_server: Postgres, database: Database, broker: Broker) -> None:
     postgres_server.stop()
     try:

@@ -164,7 +164,7 @@ def test_nothing_waits_in_tables_that_are_gone(
     assert "published again" not in caplog.text
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_signal_handler_interrupts_a_commit_anywhere(
     broker: MemoryBroker, database: Server, outbox: OutboxDatabase

@@ -113,7 +113,7 @@ def shop(tmp_path: Path) -> Shop:
     return Shop(tmp_path)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("top", "flags", "file"),
     [
@@ -160,7 +160,7 @@ def test_a_pool_refuses_the_settings_that_its_parent_has_replaced(shop: Shop) ->
     assert shop.mails() == {}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_child_with_settings_of_its_own_keeps_them(shop: Shop) -> None:
     children = """[
         shop.in_subprocess("shop.postroom.configure(broker='sqlite:///configured.db')"),
@@ -190,7 +190,7 @@ def test_a_password_is_not_passed_on(shop: Shop, first: str, advice: str) -> Non
     assert "made-up-password" not in outcome + environment
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_children_of_django_refuse_until_they_set_it_up(shop: Shop) -> None:
     shop.use_django(BROKER="sqlite:///own.db")
     pools = "[shop.in_pool('forkserver'), shop.in_pool('forkserver', django.setup)]"
@@ -200,7 +200,7 @@ def test_children_of_django_refuse_until_they_set_it_up(shop: Shop) -> None:
     assert shop.mails() == {"own.db": 1}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_children_of_django_need_no_setup_for_the_same_file(shop: Shop) -> None:
     shop.use_django()
     assert shop.run("import django; django.setup()", "[shop.in_pool('spawn')]") == ["published"]
@@ -224,7 +224,7 @@ def test_the_settings_module_of_another_project_is_ignored(shop: Shop) -> None:
     assert shop.run("", "[shop.publish()]") == ["published"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_children_of_a_test_refuse(shop: Shop) -> None:
     shop.write("postroom.configure(broker='sqlite:///own.db')")
     (shop.folder / "test_shop.py").write_text(

@@ -241,7 +241,7 @@ class Shop:
             return int(cursor.fetchone()[0])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @frameworks
 def test_a_time_limit_ends_the_statement_wherever_it_runs(tmp_path: Path, framework: str, database: Database) -> None:
     shop = Shop(tmp_path, framework, database)
@@ -261,7 +261,7 @@ def test_a_time_limit_ends_the_statement_wherever_it_runs(tmp_path: Path, framew
         eventually(lambda: shop.running() == 0)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "schemes"),
     [
@@ -298,6 +298,7 @@ def test_a_time_limit_ends_the_statement_behind_pgbouncer(
         eventually(lambda: shop.running() == 0)
 
 
+@pytest.mark.slow
 @on_postgres
 def test_cancelling_a_running_event_ends_its_statement(tmp_path: Path, database: Database) -> None:
     shop = Shop(tmp_path, "django", database)
@@ -309,7 +310,7 @@ def test_cancelling_a_running_event_ends_its_statement(tmp_path: Path, database:
         eventually(lambda: shop.running() == 0)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 @frameworks
 def test_a_thread_that_is_still_busy_gets_no_more_work(tmp_path: Path, framework: str, database: Database) -> None:
@@ -324,6 +325,7 @@ def test_a_thread_that_is_still_busy_gets_no_more_work(tmp_path: Path, framework
         shop.wait_for("released")
 
 
+@pytest.mark.slow
 @on_postgres
 @pytest.mark.parametrize(
     ("framework", "keeps", "earlier"),
@@ -369,6 +371,7 @@ def goes_on(run) -> None:
 """
 
 
+@pytest.mark.slow
 @on_postgres
 def test_the_next_step_does_not_find_a_statement_that_is_slow_to_cancel(tmp_path: Path, database: Database) -> None:
     shop = Shop(tmp_path, "django", database, SLOW_TO_CANCEL)
@@ -407,6 +410,7 @@ async def atomic() -> None:
 """
 
 
+@pytest.mark.slow
 @on_postgres
 def test_an_event_that_gives_up_on_a_call_keeps_its_tenant_and_its_transaction(
     tmp_path: Path, database: Database
@@ -482,6 +486,7 @@ CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON entries INITIALLY DEFERRED
 """
 
 
+@pytest.mark.slow
 @on_postgres
 @frameworks
 def test_a_step_of_once_that_is_over_its_time_limit_fails_only_if_it_does_not_commit(

@@ -64,7 +64,7 @@ def test_attempts_and_crashes_are_counted_for_each_step(stage):
     assert result(stage, "killed", event) == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["deadly", "async_deadly"])
 def test_a_crash_uses_up_one_of_the_attempts_of_a_step(stage, queue):
     event = queue_json_publish(queue, None)
@@ -74,7 +74,7 @@ def test_a_crash_uses_up_one_of_the_attempts_of_a_step(stage, queue):
     assert ["its executor was killed" in error for error in result(stage, queue, event)] == [True, True]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_step_may_have_its_own_time_limit(stage):
     event = queue_json_publish("limited", None)
     stage.consumer("--queue", "limited", app=APP)
@@ -82,7 +82,7 @@ def test_a_step_may_have_its_own_time_limit(stage):
     assert stage.ns("begin") == ["slow"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_slow_parallel_step_holds_up_no_notification(stage):
     queue_json_publish("orders", None)
     stage.consumer("--queue", "orders", app=APP)
@@ -92,7 +92,7 @@ def test_a_slow_parallel_step_holds_up_no_notification(stage):
     assert result(stage, "orders", event) == 20
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
     with closing(sys.modules[APP].connect()) as connection, connection:
         notify_flow("orders", "paid", "paid", 20, connection=connection)
@@ -120,7 +120,7 @@ def test_a_running_flow_is_interrupted_and_compensates(stage):
     assert (stage.ns("begin"), stage.ns("end"), stage.ns("undone")) == (["never"], [], ["trip"])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_interruption_does_not_hit_the_compensation(stage):
     """A flow with short steps notices its cancellation by itself. Each flow's steps take another time, so that it
     does so before, while or after its consumer is asked to interrupt it."""

@@ -100,7 +100,7 @@ ORDER = Program(
 )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
 def test_any_program_survives_any_history(examples):
     def draw(use):
@@ -135,7 +135,7 @@ def test_regression(name):
     play(*REGRESSIONS[name])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("added", ["mail", "sms"])
 def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is_async):

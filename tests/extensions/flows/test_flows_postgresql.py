@@ -123,7 +123,7 @@ def test_a_failover_behind_a_pooler_repeats_the_lost_steps(bouncer, stack, prima
     assert finish(stage, flows, replica) == sorted(CASES)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_clean_restart_repeats_no_step(stack, primary, tmp_path):
     stage = start(stack, tmp_path, primary.address("shop"))
     flows = start_flows(stage)
@@ -132,7 +132,7 @@ def test_a_clean_restart_repeats_no_step(stack, primary, tmp_path):
     assert finish(stage, flows, primary) == sorted(CASES)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_burial_from_before_a_failover_fails_no_step(stage, primary, replica):
     flows = [(Queue("flows", str), *stage.publish("flows", "within a burial"))]
     stage.until(lambda: stage.ns("burying") and list_flows("flows", "waiting"))
@@ -144,7 +144,7 @@ def test_a_burial_from_before_a_failover_fails_no_step(stage, primary, replica):
     assert finish(stage, flows, replica) == ["within a burial"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("signal", "state", "effect"),
     [
@@ -177,7 +177,7 @@ def test_repeating_a_lost_signal_resumes_a_flow_without_a_timer(stage, primary, 
     end_flow(replica)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_no_result_is_kept_for_an_event_that_a_failover_has_lost(stage, primary, replica):
     writes = Queue("writes", str)
     replica.catch_up()

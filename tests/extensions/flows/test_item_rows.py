@@ -48,7 +48,7 @@ def in_tasks(tables, keys):
         return thread.submit(asyncio.run, add_all()).result()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("add_all", [in_threads, in_tasks])
 def test_the_last_items_wake_the_flow_and_no_earlier_one_does(tables, add_all):
     dice = random.Random(1)

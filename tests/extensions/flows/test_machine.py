@@ -28,7 +28,7 @@ START = Message("order-7", b"7", {}, 5.0)
 SUSPENSIONS = [Suspension("sleep", until=9.0), Suspension("pack", 3), Suspension("wait_for paid", 0, {"paid": 0})]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(derandomize=True, database=None, deadline=None, max_examples=300)
 @given(st.data())
 def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):

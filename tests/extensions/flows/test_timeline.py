@@ -79,7 +79,7 @@ def test_caught_failures_are_failures(run):
     assert sum(flows.waits) == 1  # the start of "parallel", but not its continuation
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_timeline_outlasts_its_flow_until_it_is_erased(run, capsys):
     run("inline", "parallel", "many", "dropped", "cancelled")
     results_of(broker(), "orders").forget("inline")  # as when its result expires
@@ -99,7 +99,7 @@ def test_a_timeline_outlasts_its_flow_until_it_is_erased(run, capsys):
     assert steps("many")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_dead_flow_names_its_step(run, capsys):
     run("dead", "dead-parallel", "refunded-dead")
     assert states(steps("dead")) == ["charge done", "insure failed"]

@@ -96,7 +96,7 @@ values = st.recursive(
 )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(derandomize=True, database=None, deadline=None, max_examples=200)
 @given(values)
 def test_any_ordinary_value_survives_without_an_annotation(value):

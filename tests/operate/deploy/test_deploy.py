@@ -339,7 +339,7 @@ def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Pat
         assert [heard[0], heard[-1], *set(heard[1:-1])] == [b"READY=1", b"STOPPING=1", b"WATCHDOG=1"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_cron_lines_write_the_state_files(local: Project, tmp_path: Path) -> None:
     lines = [line for line in local.ok("deploy", "cron", "--user", "nobody").splitlines() if line.startswith("*")]
     assert len(lines) == 3

@@ -141,7 +141,7 @@ def test_the_query_of_the_scaler_counts_the_backlog(postgres_server, tmp_path: P
     postgres_server.drop(name)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_on_rabbitmq_the_scaler_asks_the_exporter(rabbit_node, tmp_path: Path) -> None:
     shop, (port,) = project(tmp_path, rabbit_node.url, queue := new_queue()), free_ports(1)

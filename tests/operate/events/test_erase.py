@@ -301,7 +301,7 @@ def test_a_field_is_erased_from_a_payload_that_the_history_has_truncated(local: 
         assert [each.payload[:11] for each in store_of(its).find() if each.payload] == [b'{"team": 78']
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("ensure_ascii", [False, True])
 def test_a_field_matches_exactly_wherever_its_payload_is_truncated(ensure_ascii: bool) -> None:
     data = {

@@ -254,7 +254,7 @@ def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
     assert "has no outbox" in result.out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_relay_ends_in_the_middle_of_a_publish(shop: Shop) -> None:
     shop.commit(shop.invites, [1])
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -53,7 +53,7 @@ def event(payload: object, headers: Headers | None = None) -> Message:
     return Message(new_id(), json.dumps(payload).encode(), headers or {}, time.time())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project: Project, request) -> None:
     if project.broker.startswith("amqp"):  # the history and the delayed events of other tests would be found too
         project.broker = project.environment["POSTROOM_BROKER"] = request.getfixturevalue("rabbit_vhost")

@@ -116,7 +116,7 @@ def consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environment: s
     return stage.fork(*words, POSTROOM_ALERTS=webhook.address, PYTHONPATH=path, **environment)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_one_consumer_tells_it_once_and_then_its_end(
     stage: Stage, webhook: Webhook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,7 +146,7 @@ def test_one_consumer_tells_it_once_and_then_its_end(
     assert "secret" not in stage.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
@@ -165,7 +165,7 @@ def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
     assert webhook.told.count(("broker", "no-writes")) == 1, "the consumers share a host"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: Webhook) -> None:
     (stage.folder / "shop.py").write_text(f"import sys\nassert 'alert_checker' not in sys.argv[0], 'broken'\n{SHOP}")
@@ -175,7 +175,7 @@ def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: 
     assert "shop cannot be imported: AssertionError: broken" in webhook.bodies[0]["text"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) -> None:
     with socket.socket() as refusing:
@@ -186,7 +186,7 @@ def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) ->
     assert "cannot connect" in webhook.bodies[0]["text"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_what_a_consumer_was_telling_when_it_was_killed(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
@@ -222,7 +222,7 @@ def watching(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], alerts.W
                 each.result(PATIENCE)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A few of them tell it, and then its end."""
     broker, down = connect(f"sqlite:///{tmp_path}/postroom.db"), threading.Event()
@@ -300,7 +300,7 @@ def hurry(number: int) -> None:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_the_bounds_of_each_queue_count(stage: Stage, webhook: Webhook) -> None:
     (stage.folder / "backlog.py").write_text(BACKLOG)
@@ -400,7 +400,7 @@ def test_it_can_be_a_mail() -> None:
     assert "postroom help stuck says what to do" in text
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_only_a_mail_server_with_a_valid_certificate_gets_the_password(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -88,7 +88,7 @@ class Loads(Worker):
         process.communicate()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_that_does_not_answer(local: Project) -> None:
     process = local.start("process_queue", "--queue", local.invites)
     try:
@@ -169,7 +169,7 @@ def test_a_person_reads_it_in_lines(local: Project) -> None:
     assert "live_url" not in result.out, "there are no live events"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("greeting", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x01\x00\x00"])
 def test_a_port_where_something_else_answers(greeting: bytes, tmp_path: Path) -> None:
     import socket

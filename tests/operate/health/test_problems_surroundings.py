@@ -83,7 +83,7 @@ def test_a_file_that_stays_locked(broker: Broker, tmp_path: Path) -> None:
     assert of_surroundings(broker) == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_an_alarm_of_rabbitmq(rabbit_node: RabbitNode, rabbit_vhost: str) -> None:
     with closing(connect(rabbit_vhost)) as broker:

@@ -59,7 +59,7 @@ def publish(project: Project, *teams: int) -> None:
     project.ok("publish", project.invites, stdin=lines)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_from_start_to_end(project: Project) -> None:
     invites = project.invites
     result = check(project, "consumers")
@@ -115,7 +115,7 @@ def test_a_consumer_with_a_tmp_of_its_own(local: Project) -> None:
             eventually(lambda: check(local, "worker", local.invites).status == 0, consumer)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_worker_that_hangs_and_a_consumer_that_stops(project: Project) -> None:
     workers = project.folder / "shop" / "workers.py"
     hangs = """import time
@@ -197,12 +197,12 @@ def test_events_that_need_newer_code(local: Project) -> None:
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_backlog_and_a_stuck_worker(local: Project) -> None:
     see_a_stuck_worker(local)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_backlog_and_a_stuck_worker_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     see_a_stuck_worker(Project(tmp_path, rabbit_node.url))

@@ -164,7 +164,7 @@ def streams(draw: st.DrawFn) -> bytes:
 cuts = st.lists(st.integers(1, 9000), max_size=30)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [10, pytest.param(1000, marks=pytest.mark.slow)])
 def test_any_stream_cut_anywhere_arrives_as_pika_reads_it(examples: int) -> None:
     @settings(max_examples=examples, deadline=None)
@@ -331,7 +331,7 @@ def few_channels(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
         rabbit_node.evaluate("application:set_env(rabbit, channel_max, 2047)")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_more_queues_than_a_connection_has_channels(few_channels: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     """All are consumed, retried and buried, also after the connections were lost."""

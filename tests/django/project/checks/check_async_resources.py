@@ -24,7 +24,7 @@ def own_declarations() -> Iterator[None]:
     runtime.swap(snapshot)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("awaited", [False, True])
 def test_one_loop_and_one_transaction(db: None, own_declarations: None, awaited: bool) -> None:
     seen = {}

@@ -235,7 +235,7 @@ def test_each_of_these_is_undone_without_a_new_connection() -> None:
             assert (state(), ask("SELECT pg_backend_pid()")) == (new, pid), action
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None, database=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.tuples(st.lists(st.sampled_from(RESET + CLOSED), max_size=4), st.booleans()), max_size=3))
 def test_nothing_of_an_event_reaches_the_next(events: list[tuple[list[Any], bool]]) -> None:
@@ -264,7 +264,7 @@ def test_what_no_reset_undoes_does_not_reach_the_next_event(action: Any) -> None
         assert state() == new
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_wherever_a_time_limit_strikes() -> None:
     """At each line that takes or resets a connection, in turn."""
     files = ("/django/idle_connections.py", "/reusable_psycopg.py", "/reusable_psycopg2.py")

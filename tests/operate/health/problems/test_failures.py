@@ -79,7 +79,7 @@ def test_a_step_that_every_flow_catches_is_a_problem_among_many_successes(simula
     assert not problems(simulated, "orders")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_steady_backlog_does_not_become_a_burst_by_a_restart(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--queue", "plain")
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 250)

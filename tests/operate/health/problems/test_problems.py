@@ -103,7 +103,7 @@ def test_a_flood_that_a_limit_postpones_is_shown_until_it_is_purged(local: Proje
         assert check(local, "queues").status == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_job_that_deploys_cut_off(project: Project) -> None:
     edit(project, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
     publish(project, 1)
@@ -122,7 +122,7 @@ def test_a_job_that_deploys_cut_off(project: Project) -> None:
     assert re.search(r"cut off the event \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # noqa: F811
     local.retry_after_an_hour()
     edit(
@@ -159,7 +159,7 @@ def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # no
         assert webhook.told == [(local.invites, "often-failing")]  # a short pause sends no alert
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_all_report_a_queue_that_the_application_does_not_know(
     project: Project,
     webhook: Webhook,  # noqa: F811
@@ -189,7 +189,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
         eventually(lambda: ("refund", "no-consumers") in webhook.told, consumer)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_it_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, tmp_path: Path) -> None:
     project = Project(tmp_path, rabbit_node.add_vhost(tmp_path.name))

@@ -219,7 +219,7 @@ def test_dead_letters_and_waiting_events_are_found(root: Client, staff: Client, 
     assert "for bob" in text(root, "/queues/queue/orders/waiting/?find=bob")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_queue_is_paused_resumed_and_purged(root: Client, postroom: Any, caplog: Any) -> None:
     queue_json_publish("orders", "a")
     assert postroom.published("orders")
@@ -316,7 +316,7 @@ def test_payloads_are_hidden_without_the_permission(staff: Client, root: Client,
     assert "LookupError" in text(staff, error)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_payloads_of_mails_are_hidden_from_all(root: Client, postroom: Any, settings: Any) -> None:
     settings.EMAIL_PORT = 1  # nobody listens
     send_mail("Reset", "https://example.com/reset/secret", None, ["ada@example.com"])

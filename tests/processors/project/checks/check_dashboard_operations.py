@@ -111,7 +111,7 @@ def test_problems_and_busy_queues_come_first(staff: Client, monkeypatch: pytest.
     assert "505 succeeded" in text(staff, "/queues/")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) -> None:
     measured(90, "v1", orders=Counts(5, 1))
     eventually(lambda: "By release" in text(root, "/queues/queue/orders/"))

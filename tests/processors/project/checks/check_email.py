@@ -133,7 +133,7 @@ def test_mails_that_are_sent_together_delay_no_single_mail(postroom: Any) -> Non
     assert (len(postroom.published(bulk_emails)), len(postroom.published(emails))) == (11, 10)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [20, pytest.param(1000, marks=pytest.mark.slow)])
 def test_postfix_delivers_invitations(number: int, server: MailServer, postroom: Any, settings: Any) -> None:
     (port,) = free_ports(1)

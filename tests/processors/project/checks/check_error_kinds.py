@@ -186,7 +186,7 @@ SENTENCES = (
 )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @given(st.sampled_from(SENTENCES), st.lists(st.tuples(IDENTIFIERS, NAMES | IDENTIFIERS), min_size=2, max_size=2))
 @settings(deadline=None, max_examples=200, derandomize=True)
 def test_identifiers_make_no_new_group(sentence: str, values: list[tuple[str, str]]) -> None:

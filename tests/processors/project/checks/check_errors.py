@@ -291,7 +291,7 @@ def test_an_event_arrives_with_its_screenshot(
     assert [error.count for error in keep()] == [2]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_attachments_need_little_memory_and_have_a_limit(client: Client, keep: Keep) -> None:
     event_item = envelope(("event", event())).partition(b"\n")[2]
     about = b'{"type":"attachment","length":1000000000000}\n'
@@ -775,7 +775,7 @@ def test_new_errors_take_the_place_of_those_that_occurred_once(keep: Keep, monke
     assert [error.title for error in keep()] == ["Error0", "Error3", "Error4", "Error5"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_stranger_can_invent_errors_but_not_hide_those_of_the_site(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:

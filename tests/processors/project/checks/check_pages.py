@@ -81,7 +81,7 @@ def _below_a_path() -> Iterator[None]:
     clear_script_prefix()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.usefixtures("_below_a_path")
 def test_all_links_lead_to_pages_of_the_site(site: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"

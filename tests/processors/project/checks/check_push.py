@@ -390,7 +390,7 @@ def test_a_lost_answer_is_repeated_with_the_same_id(ada: str, services: PushServ
     assert len({each.address for each in services.received}) == 5
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_lost_connections_do_not_add_up(services: PushServices, postroom: Any) -> None:
     """A worker may have 20 connections. The service closes 60, and then the notification arrives."""
     left = [Reply(cut=True)] * 60
@@ -701,7 +701,7 @@ def test_another_key(ada: str, services: PushServices, postroom: Any, settings: 
     assert len(services.received) == 9
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_wrong_settings_are_told(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
     """The notification waits for the settings, and becomes a dead letter after some hours."""
     settings.PUSH_APNS_KEY_ID = "other"
@@ -880,7 +880,7 @@ def test_the_scripts() -> None:
         assert again.status_code == 304
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_web_processes_stay_small() -> None:
     """They send no requests, so they need neither HTTP/2 nor cryptography."""
     program = """

@@ -114,7 +114,7 @@ def test_rows_and_suggestions_name_the_job_and_their_arguments_need_the_permissi
     assert "voucher" not in page
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) -> None:
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     bury(postroom, 503, 1, 2)
