@@ -223,7 +223,11 @@ class ScheduledQueue:
             expected = {self._queue: figures.consumers}
             reports = await asyncio.to_thread(self._broker.reports, expected, REPORTS_TIMEOUT, everyone=True)
             in_hand = sum(report.in_hand for report in reports)
-        return [] if in_hand else times[:1]
+        if in_hand:
+            return []
+        # A schedule that is faster than this check would fall behind. One consumer runs its events one at a time.
+        span = timedelta(seconds=3 * REPORTS_TIMEOUT if figures.consumers <= 1 else 0)
+        return [due for due in times if due <= times[0] + span]
 
     async def _claim(self, record: Record) -> None:
         """Appends the claim to the stream. If it wins, publishes its events and appends a DONE record, unless the
