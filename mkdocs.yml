@@ -80,6 +80,7 @@ nav:
       - Your first flow: how-to/flows.md
       - Failures and cancelling: how-to/flow-failures.md
       - Changing code under running flows: how-to/flow-changes.md
+      - A durable AI agent: how-to/agents.md
   - Queues:
       - Queues and workers: how-to/queues.md
       - Batches: how-to/batches.md

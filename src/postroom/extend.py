@@ -9,10 +9,12 @@ To attach to the core
     ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
-    broker. ``current_attempt`` and the variable ``running`` have the caller's attempt.
+    broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop``
+    lets a synchronous worker await something.
 To declare a queue
     ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``. A function that declares on the application's
-    behalf is marked with ``declares``, and reports mistakes with ``refuse_declaration``.
+    behalf is marked with ``declares``, and reports mistakes with ``refuse_declaration``. A job's code is entered in
+    ``queues_by_code``.
 To find a declaration
     ``find_queue`` takes a ``QueueLike``. ``find_assignment`` and ``assignments`` return workers. ``job_modules`` and
     ``is_own_package`` say which modules belong to the application.
@@ -79,6 +81,7 @@ __all__ = [
     "asend_messages",
     "assign_queue",
     "assignments",
+    "await_on_loop",
     "broker",
     "cancel_event",
     "current",
@@ -98,6 +101,7 @@ __all__ = [
     "on_buried",
     "queue_json_publish",
     "queue_json_publish_many",
+    "queues_by_code",
     "refuse_async",
     "refuse_declaration",
     "relay_of_process",
@@ -146,13 +150,14 @@ if TYPE_CHECKING:
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import Source, sources
-    from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, running
+    from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
     from postroom.core.runtime.erasure import Erasure
     from postroom.core.runtime.extension import CancelRequest, Extension, Handler, PlannedSchedule, QueuePolicy
     from postroom.core.runtime.extensions import Builtin
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
     from postroom.core.runtime.statements import StatementScope, StatementWatch
+    from postroom.core.runtime.worker_loop import await_on_loop
 else:
     __getattr__ = lazy_names(
         __name__,
@@ -193,12 +198,13 @@ else:
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
             ".core.relay.sources": ("Source", "sources"),
-            ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "running"),
+            ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "Bridge", "Inbox", "Uncommitted"),
             ".core.runtime.erasure": ("Erasure",),
             ".core.runtime.extension": ("CancelRequest", "Extension", "Handler", "PlannedSchedule", "QueuePolicy"),
             ".core.runtime.extensions": ("Builtin",),
             ".core.runtime.runtime": ("Runtime", "broker", "current", "new_broker", "settings"),
             ".core.runtime.statements": ("StatementScope", "StatementWatch"),
+            ".core.runtime.worker_loop": ("await_on_loop",),
         },
     )

@@ -54,6 +54,8 @@ def expected() -> dict[str, list[float]]:
         "replies that": of("brokers.pending", "MAX_PENDING"),
         "the result of a flow": [],
         "the parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
+        "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),
+        "the wait of a call": of("extensions.job_arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
         "the number of queues": [],
         "jobs that `postroom worker` runs": of("base.policy.sizing", "MAX_THREADS", "MAX_TASKS"),
         "a queue's name": [100],  # see test_limits_without_a_constant

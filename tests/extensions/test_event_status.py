@@ -80,8 +80,8 @@ def test_results_are_kept(postroom: Room) -> None:
     buried = queue_json_publish("reports", 14)
     postroom.drain(raises=False)
     assert event_status("reports", done) == EventStatus("done", result={"pages": 7})
-    assert event_status("reports", wrong).state == "dead"
-    assert "its result cannot be kept: the worker returned a object" in event_status("reports", wrong).error
+    assert event_status("reports", wrong).state == "done"
+    assert "its result was not kept: a object is not JSON" in event_status("reports", wrong).error
     found = broker().find("reports", buried)
     assert found is not None
     assert str(found.headers[TRACEBACK]).startswith(f'Traceback (most recent call last):\n  File "{__file__}"')
@@ -97,7 +97,7 @@ def test_an_event_whose_result_is_too_large_is_done(postroom: Room, caplog: pyte
     assert len(event_status("large_exports", allowed).result) == 1 << 20
     status = event_status("exports", large)
     assert (status.state, status.result, broker().figures("exports").dead) == ("done", None, 0)
-    assert status.error.startswith("its result was not kept: the worker returned 1048578 bytes")
+    assert status.error.startswith("its result was not kept: the result is 1048578 bytes")
     assert f"exports {large} is done, but {status.error}" in caplog.text
     queue_json_publish("exports", 1, event_id=large)
     assert event_status("exports", large).state == "ready"

@@ -4,11 +4,12 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NoReturn, TypeVar
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import SyncToAsync, sync_to_async
 from django.apps import AppConfig, apps
 from django.db import connections
 from django.db.backends.signals import connection_created
@@ -28,6 +29,7 @@ from .management.light import become_consumer_early
 from .outbox import (
     cancel_in_transaction,
     databases,
+    in_own_transaction,
     in_transaction,
     open_transactions,
     opened,
@@ -73,7 +75,21 @@ class DjangoDatabase:
         return connections[databases()[0].name].vendor
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
-        await asyncio.to_thread(publish_in_transaction, queue, messages, delay, None)
+        await self.call_in_transaction(partial(publish_in_transaction, queue, messages, delay, None))
+
+    async def call_in_transaction(self, act: Callable[[], T]) -> T:
+        """Calls ``act`` on the thread that the async ORM uses, if that has a transaction. Otherwise any thread will
+        do, so that concurrent publishes wait neither for each other nor make queries wait."""
+
+        def call_if_in_transaction() -> list[T]:
+            return [act()] if in_own_transaction() else []
+
+        # With ``asyncio.run`` in a plain view under ASGI, this loop runs on that very thread.
+        outer_loop = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
+        is_thread_free = outer_loop in (None, asyncio.get_running_loop())
+        if is_thread_free and (results := await sync_to_async(call_if_in_transaction)()):
+            return results[0]
+        return await asyncio.to_thread(act)
 
     def bind_in(self, session: object) -> None:
         """Returns None, because Django's databases have no engines."""
@@ -82,7 +98,7 @@ class DjangoDatabase:
         """Does nothing, because ``connection=`` takes no connection of Django's."""
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
-        return act  # Django has no transactions in async code
+        return act  # It is needed only where ``can_wait`` is true.
 
     def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         return start()

@@ -54,7 +54,15 @@ def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs:
         Error(str(error), hint=hint, obj=place, id="postroom.E001")
         for error, place in extend.current().registry.errors or ()
     ]
-    return [*wrong, *failed, *unimported, *_undecodable(), *_cannot_record(), *_doubtful_schedules()]
+    return [
+        *wrong,
+        *failed,
+        *unimported,
+        *_undecodable(),
+        *_cannot_record(),
+        *_doubtful_schedules(),
+        *_without_zone(),
+    ]
 
 
 def _failed_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[CheckMessage]:
@@ -109,6 +117,21 @@ def _doubtful_schedules() -> Iterator[CheckMessage]:
                 hint=f"{found.advice}.",
                 obj=assignment.place,
                 id="postroom.W015",
+            )
+
+
+def _without_zone() -> Iterator[CheckMessage]:
+    zone = django_settings.TIME_ZONE
+    if zone in (None, "UTC", "Etc/UTC"):
+        return
+    for name, assignment in assignments().items():
+        schedule = assignment.schedule
+        if schedule is not None and schedule.has_default_zone:
+            yield Warning(
+                f"The schedule of {name!r} names no time zone, so it runs in UTC, although TIME_ZONE is {zone!r}.",
+                hint=f'Give cron() timezone="{zone}", or timezone="UTC" to keep its times.',
+                obj=assignment.place,
+                id="postroom.W017",
             )
 
 

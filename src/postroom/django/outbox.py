@@ -126,6 +126,11 @@ def in_transaction() -> bool:
     return _alias_in_transaction(None) is not None or _read_only_for_now(None) is not None
 
 
+def in_own_transaction() -> bool:
+    """Returns whether this thread has a transaction other than that of a TestCase."""
+    return not all(map(_belongs_to_test, _with_transactions(None)))
+
+
 def transactions() -> tuple[list[Any], list[Any]]:
     """Returns this thread's connections that are in a transaction, the preferred one first, and those of them whose
     database can have an outbox. The routers are not asked about the default one, as they may depend on a tenant."""

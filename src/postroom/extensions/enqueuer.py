@@ -42,6 +42,9 @@ class PublishOptions(TypedDict, total=False):
 class Payloads(Protocol):
     """Turns calls into payloads. Both methods raise WrongPayload."""
 
+    by_name: bool
+    """Whether a payload is a JSON object that has arguments by their names."""
+
     def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Returns the payload for the arguments of ``enqueue``."""
 
@@ -55,6 +58,7 @@ class Enqueuer(Generic[P]):
     def __init__(self, queue: Queue[Any], payloads: Payloads, options: Mapping[str, Any]) -> None:
         self._queue = queue
         self._name = queue.job or queue.name
+        self._target = queue.for_calls() if payloads.by_name else queue
         self._payloads = payloads
         self._options = options
 
@@ -78,7 +82,7 @@ class Enqueuer(Generic[P]):
             WrongPayload: The arguments do not fit the function, or one would be a marker such as ``Depends(…)``.
         """
         refuse_async(f"{self._name}.enqueue", "aenqueue", self._options.get("connection"))
-        return queue_json_publish(self._queue, self._payloads.of_call(args, kwargs), **self._options)
+        return queue_json_publish(self._target, self._payloads.of_call(args, kwargs), **self._options)
 
     @coroutine_function
     def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
@@ -86,7 +90,7 @@ class Enqueuer(Generic[P]):
 
         async def publish() -> str:
             payload = self._payloads.of_call(args, kwargs)
-            return await aqueue_json_publish(self._queue, payload, **self._without_using(self._options))
+            return await aqueue_json_publish(self._target, payload, **self._without_using(self._options))
 
         return in_callers_transaction(publish, self._options, f"{self._name}.aenqueue")
 
@@ -97,7 +101,7 @@ class Enqueuer(Generic[P]):
             calls: For a job, a dict or a tuple of arguments for each call. For a flow, the payloads.
         """
         refuse_async(f"{self._name}.enqueue_many", "aenqueue_many", self._options.get("connection"))
-        return queue_json_publish_many(self._queue, self._payloads_of(calls), **self._options_for_many())
+        return queue_json_publish_many(self._target, self._payloads_of(calls), **self._options_for_many())
 
     @coroutine_function
     def aenqueue_many(self, calls: Iterable[Any], /) -> Coroutine[Any, Any, list[str]]:
@@ -105,7 +109,7 @@ class Enqueuer(Generic[P]):
 
         async def publish() -> list[str]:
             options = self._without_using(self._options_for_many())
-            return await aqueue_json_publish_many(self._queue, self._payloads_of(calls), **options)
+            return await aqueue_json_publish_many(self._target, self._payloads_of(calls), **options)
 
         return in_callers_transaction(publish, self._options, f"{self._name}.aenqueue_many")
 
@@ -147,8 +151,8 @@ class Enqueuer(Generic[P]):
         others = dict(options)
         if others.pop("using", None) is not None:
             raise PostroomError(
-                f"job {self._name!r}: aenqueue cannot join a transaction of Django, so it takes no using=; "
-                "leave that out, or call enqueue through sync_to_async"
+                f"job {self._name!r}: aenqueue joins the transaction that is open, and takes no using=; to choose "
+                "among several, call enqueue through sync_to_async"
             )
         return others
 

@@ -107,7 +107,7 @@ def known_status(queue: str, event_id: str) -> EventStatus | None:
 
 def _is_ended_flow(queue: str, row: Row) -> bool:
     """Returns whether this row is the result of a flow that is done. Such a flow ignores later events with its id."""
-    return row.state == FlowState.DONE and not outcomes.why_not_kept(row) and (bool(row.source) or has_flow(queue))
+    return row.state == FlowState.DONE and (has_flow(queue) or row.source not in ("", outcomes.why_not_kept(row)))
 
 
 def _died(queue: str, event_id: str) -> float:

@@ -1,19 +1,21 @@
 """The decorator ``@flow``, which declares a flow's worker and its two companion queues."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
-from msgspec import structs
+from msgspec import UNSET, UnsetType, structs
 
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.annotations import name_after, signature, type_hint
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.base.wire.values import may_contain_sets, with_sorted_sets
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extend import (
     AssignQueue,
     Queue,
+    QueueOptions,
     assign_queue,
     current_attempt,
     declares,
@@ -21,14 +23,16 @@ from postroom.extend import (
     refuse_declaration,
 )
 
-from .enqueuer import Enqueuer, PublishOptions, hint_for_call
-from .flows import signals, steps
+from .declared_function import DeclaredFunction
+from .enqueuer import Enqueuer, PublishOptions
+from .flows import signals, step_worker
+from .flows.arguments import FlowArguments, NamedArguments, SingleArgument
 from .flows.calling import call_in_thread
 from .flows.definition import Definition
 from .flows.messages import Call, Cancellation, Notification, Signal
 from .flows.run import AsyncRun, Run
-from .flows.values import may_contain_sets, with_sorted_sets
 from .flows.worker import run_async_flow, run_flow
+from .job_arguments import payload_type
 from .observer import Observed, Observer
 from .results.results import DEFAULT_RETENTION
 
@@ -46,7 +50,7 @@ RunType_contra = TypeVar("RunType_contra", contravariant=True)
 
 
 class FlowFunction(Observed[R_co], Protocol[RunType_contra, P, R_co]):
-    """A function that is decorated with ``@flow``. ``P`` is its parameter after the ``Run``, if it has one."""
+    """A function that is decorated with ``@flow``. ``P`` are its parameters after the ``Run``."""
 
     queue: Queue[Any]
     __name__: str
@@ -64,17 +68,22 @@ class DeclareFlow(AssignQueue, frozen=True):
     """Makes the decorated function a flow, which is a durable workflow. Write ``@flow``, or ``@flow(…)`` with
     options.
 
-    The function is called with a ``Run`` and the payload, or with the ``Run`` alone, whose methods checkpoint its
-    steps. An async function gets an ``AsyncRun``. The function gets the methods of ``Job``: ``enqueue(payload)``
-    starts a flow, as does any publish to its queue.
+    The function is called with a ``Run``, whose methods checkpoint its steps, and with the arguments of ``enqueue``.
+    An async function gets an ``AsyncRun``. The function gets the methods of ``Job``. Any publish to its queue starts
+    a flow too: the payload is the argument itself if there is one, and otherwise an object of the arguments.
 
-    The other options are those of ``assign_queue``, without ``enabled`` and ``is_test_queue``. Except for the
-    schedule, they also apply to the queue of the flow's parallel steps, ``NAME.steps``. Notifications go through the
-    queue ``NAME.signals``.
+    The other options are those of ``Queue`` and those of ``assign_queue``, as for ``@job``. The retries apply to each
+    step. The options of ``assign_queue``, except for the schedule, also apply to the queue of the flow's
+    parallel steps, ``NAME.steps``. Notifications go through the queue ``NAME.signals``.
 
     Args:
-        queue: A ``Queue`` or a name, by default that of the function.
+        queue: A ``Queue`` or a name, by default that of the function. Flows do not share a queue.
+        name: The name, as for ``@job``.
         timeout: The time limit of each step, in seconds.
+        limit: How many flows may execute at the same time. A flow that waits does not count.
+        rate: How many flows may start or resume.
+        order_by: It is refused, because the event of a flow comes again whenever the flow resumes.
+        unique_by: It is refused too. To start only one flow for a key, give it an ``event_id``.
         once: True is refused: use ``Run.once`` instead.
         using: The alias of Django's database for ``Run.once``.
         keep_results: The seconds for which the result is kept. The default is 7 days.
@@ -86,20 +95,53 @@ class DeclareFlow(AssignQueue, frozen=True):
     called = "flow"
 
     queue: Queue[Any] | str = ""
+    name: str | None = None
+    max_attempts: int | UnsetType = UNSET
+    backoff: float | UnsetType = UNSET
+    max_crashes: int | UnsetType = UNSET
+    max_bytes: int | UnsetType = UNSET
+    version: int | UnsetType = UNSET
+    upgrade: Callable[[Any, int], Any] | UnsetType | None = UNSET
+    limit: int | UnsetType | None = UNSET
+    rate: str | UnsetType | None = UNSET
+    limit_by: str | Callable[[Any], str | int] | UnsetType | None = UNSET
+    search_by: str | Sequence[str] | UnsetType = UNSET
+    keep_details: bool | UnsetType = UNSET
+    order_by: UnsetType = UNSET
+    unique_by: UnsetType = UNSET
 
     def __call__(self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
         try:
-            payload = _payload_type(self, target)
+            _check(self, target)
+            name = self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
+            arguments, payload = _parameters(name, target)
+            queue = self._queue(name, arguments, payload)
         except DeclarationError as error:
             refuse_declaration(error)
         else:
-            structs.replace(self, queue=self.queue or target.__name__)._declare(target, payload)
+            structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
         return cast(FlowFunction[RunType, P, R], target)
 
-    def _declare(self, target: Callable[..., Any], payload: Any) -> None:
-        name = self.queue.name if isinstance(self.queue, Queue) else self.queue
-        is_async = inspect.iscoroutinefunction(target)
-        takes_payload = len(signature(target).parameters) > 1
+    def _queue(self, name: str, arguments: FlowArguments, payload: Any) -> Queue[Any] | str:
+        """Declares the flow's queue if it has been given options of ``Queue``. Raises DeclarationError."""
+        options = {
+            option: getattr(self, option)
+            for option in sorted(QueueOptions.__optional_keys__)
+            if getattr(self, option) is not UNSET
+        }
+        if not options:
+            return self.queue or name
+        if isinstance(self.queue, Queue):
+            raise DeclarationError(
+                f"flow {name} is given a Queue and also {', '.join(options)}: give these options to one of the two"
+            )
+        if isinstance(arguments, SingleArgument):
+            options = arguments.translate(options)
+        return Queue(name, payload, **options)
+
+    def _declare(self, name: str, target: Callable[..., Any], arguments: FlowArguments, payload: Any) -> None:
+        declared = DeclaredFunction(target, has_own_queue=True, is_flow=True)
+        is_async = _is_async(target)
         # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
         rules |= {} if self.retry_rules is None else self.retry_rules
@@ -108,17 +150,19 @@ class DeclareFlow(AssignQueue, frozen=True):
         def definition() -> Definition:
             queues = find_queue(name), find_queue(name + STEPS_SUFFIX)
             kept = DEFAULT_RETENTION if self.keep_results is None else self.keep_results
-            return Definition(*queues, rules, self.using, kept, self.timeout, is_async)
+            return Definition(*queues, rules, self.using, kept, self.timeout, is_async, target, arguments)
 
-        def with_payload(event: Any) -> Callable[[Any], Any]:
-            event = with_sorted_sets(event) if may_contain_sets(definition().queue.codec.type) else event
-            return (lambda run: target(run, event)) if takes_payload else target
+        def replay(call: Callable[..., Any], run: Any, event: Any) -> Any:
+            if may_contain_sets(definition().queue.codec.type):
+                event = with_sorted_sets(event)
+            args, kwargs = arguments.bind(event)
+            return call(run, *args, **kwargs)
 
         def consume(event: Any) -> Any:
-            return run_flow(definition(), with_payload(event))
+            return run_flow(definition(), partial(replay, declared.outermost()), event)
 
         async def consume_async(event: Any) -> Any:
-            return await run_async_flow(definition(), with_payload(event))
+            return await run_async_flow(definition(), partial(replay, declared.call_async), event)
 
         worker: Any = consume_async if is_async else consume
         name_after(worker, target)
@@ -128,7 +172,8 @@ class DeclareFlow(AssignQueue, frozen=True):
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
         _declare_steps(self, name, is_async, definition)
         _declare_signals(self, name)
-        Enqueuer(find_queue(name), _Payloads(name, target), {}).attach(target)
+        arguments.serve(find_queue(name))
+        declared.attach(find_queue(name), arguments)
         Observer(find_queue(name), target).attach()
 
 
@@ -153,55 +198,51 @@ def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _Decorator[P
 flow = _also_without_parentheses(declares("flow")(DeclareFlow))
 
 
-class _Payloads:
-    """Implements ``enqueuer.Payloads`` for a flow, whose only argument is the payload itself."""
-
-    def __init__(self, name: str, function: Callable[..., Any]) -> None:
-        self._name = name
-        self._signature = inspect.Signature(list(signature(function).parameters.values())[1:])
-
-    def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        try:
-            call = self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            takes = "".join(f"one payload ({name})" for name in self._signature.parameters) or "no payload"
-            hint = hint_for_call([name for name in kwargs if name not in self._signature.parameters])
-            raise WrongPayload(f"flow {self._name!r} takes {takes}: {error}{hint}") from None
-        call.apply_defaults()
-        return call.args[0] if call.args else None
-
-    def of_item(self, item: Any) -> Any:
-        return item
-
-
-def _payload_type(given: DeclareFlow, target: Any) -> Any:
-    """Returns the type of the flow's payload. Raises DeclarationError if the function cannot be a flow."""
+def _check(given: DeclareFlow, target: Any) -> None:
+    """Raises DeclarationError if the function cannot be a flow with these options."""
     name = getattr(target, "__qualname__", repr(target))
     if not inspect.isfunction(target) or inspect.isasyncgenfunction(target) or inspect.isgeneratorfunction(target):
-        raise DeclarationError(f"{name} cannot be a flow: write a function, def {name}(run: Run, payload)")
-    parameters = list(signature(target).parameters)
-    if not 1 <= len(parameters) <= 2:
-        raise DeclarationError(
-            f"{name}({', '.join(parameters)}) cannot be a flow, because that is called with a Run and the event's "
-            "payload; if you need several values, publish a dataclass"
-        )
+        raise DeclarationError(f"{name} cannot be a flow: write a function, def {name}(run: Run, …)")
     if given.once:
         raise DeclarationError(f"flow {name} has once=True: call its steps by run.once instead")
-    if isinstance(given.queue, Queue) and (given.queue.order is not None or given.queue.unique):
+    if given.queue and given.name is not None:
+        raise DeclarationError(f"flow {name} has a queue of its own, whose name it takes: leave out name=")
+    queue = given.queue
+    has_keyed_queue = isinstance(queue, Queue) and (queue.order is not None or queue.unique)
+    if has_keyed_queue or given.order_by or given.unique_by:
         raise DeclarationError(
-            f"queue {given.queue.name!r} has order_by or unique_by, and the event of a flow comes again and again"
+            f"flow {name} cannot have order_by or unique_by, because its event comes again each time that it "
+            "resumes. To start only one flow for a key, enqueue it with with_options(event_id=…)"
         )
+    allowed = (Run, AsyncRun, Any) if _is_async(target) else (Run, Any)
+    if not signature(target).parameters or _run_type(target) not in allowed:
+        raise DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, …)")
+
+
+def _run_type(target: Callable[..., Any]) -> Any:
     try:
-        first = type_hint(target, parameters[0], Run)
+        return type_hint(target, next(iter(signature(target).parameters), ""), Run)
     except NameError:  # ``Run`` is often imported only for type checkers
-        first = Run
-    allowed = (Run, AsyncRun, Any) if inspect.iscoroutinefunction(target) else (Run, Any)
-    if first not in allowed:
-        raise DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, payload)")
+        return Run
+
+
+def _is_async(target: Callable[..., Any]) -> bool:
+    """Returns whether a flow is async, which a plain decorator below ``@flow`` may hide."""
+    if inspect.iscoroutinefunction(target):
+        return True
+    return inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is AsyncRun
+
+
+def _parameters(name: str, target: Callable[..., Any]) -> tuple[FlowArguments, Any]:
+    """Returns the flow's arguments and the type of its payload. Raises DeclarationError."""
+    what = f"flow {target.__qualname__}"
+    after_run = inspect.Signature(list(signature(target).parameters.values())[1:])
+    if len(after_run.parameters) > 1:
+        return NamedArguments(name, after_run), payload_type(what, target, after_run)
     try:
-        return type_hint(target, parameters[1]) if len(parameters) == 2 else Any
+        return SingleArgument(name, after_run), type_hint(target, next(iter(after_run.parameters), ""))
     except NameError as error:
-        raise DeclarationError(f"the annotations of flow {name} cannot be read: {error}") from error
+        raise DeclarationError(f"the annotations of {what} cannot be read: {error}") from error
 
 
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:
@@ -213,13 +254,13 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
         if isinstance(event, Call):
-            return steps.run_call(definition(), attempt, event)
+            return step_worker.run_call(definition(), attempt, event)
         return signals.receive(name, attempt.messages[0], event)
 
     async def run_async_step(event: StepPayload) -> Any:
         attempt = current_attempt()
         if isinstance(event, Call):
-            return await steps.run_call_async(definition(), attempt, event)
+            return await step_worker.run_call_async(definition(), attempt, event)
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 
     of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, StepPayload, **limits)

@@ -4,20 +4,19 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from importlib import import_module
-from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_args, overload
+from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule
-from postroom.base.signals import Bury
-from postroom.base.system.annotations import name_after, type_hint
+from postroom.base.system.annotations import name_after
 from postroom.base.system.annotations import signature as signature_of
-from postroom.base.wire.decodable import trouble
+from postroom.base.wire import headers as h
 from postroom.errors import DeclarationError
-from postroom.extend import Queue, QueueOptions, assign_queue, refuse_declaration
+from postroom.extend import Queue, QueueOptions, assign_queue, refuse_declaration, running
 
+from .declared_function import DeclaredFunction
 from .enqueuer import Enqueuer, PublishOptions, check_names
-from .job_arguments import OPEN_IT_YOURSELF, Arguments, is_marker
+from .job_arguments import Arguments, payload_type
 from .observer import Observed, Observer
 from .shared_queue import add_job
 
@@ -83,6 +82,8 @@ def job(name: Any = None, **options: Any) -> Any:
     arguments, validated against their annotations, and assigns the function to it. A key such as
     ``order_by="user_id"`` names a parameter, and a job with a schedule has no parameters.
 
+    A consumer runs the decorators above and below ``@job``, and passes the arguments by their names.
+
     Args:
         name: The name of the job and of its own queue, by default that of the function.
 
@@ -108,19 +109,21 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
     try:
         signature = _signature(name, options, function)
         name = function.__name__ if name is None else name
-        payload = Any if options.get("every") is not None else _payload_type(function, signature)
-        own, worker = (
-            {option: value for option, value in options.items() if option != "queue"},
-            _worker(function, signature),
-        )
+        is_periodic = options.get("every") is not None
+        payload = Any if is_periodic else payload_type(f"job {function.__qualname__}", function, signature)
+        declared = DeclaredFunction(function, has_own_queue=bool(options))
+        arguments = Arguments(name, signature)
+        worker = _worker(declared, arguments, is_once=bool(options.get("once")))
+        own_options = {option: value for option, value in options.items() if option != "queue"}
         if (shared := options.get("queue")) is None:
-            queue = _own_queue(name, payload, worker, own)
+            queue = _own_queue(name, payload, worker, own_options)
         else:
-            queue = add_job(shared, name, payload, worker, own)
+            queue = add_job(shared, name, payload, worker, own_options)
     except DeclarationError as error:
         refuse_declaration(error)
         return function
-    Enqueuer(queue, Arguments(name, signature, queue.has_keys), {}).attach(function)
+    arguments.serve(queue)
+    declared.attach(queue, arguments)
     Observer(queue, function).attach()
     return function
 
@@ -145,12 +148,6 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
         raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
     check_names(what, options, JobOptions, DeclarationError)
     signature = signature_of(function)
-    for parameter in signature.parameters.values():
-        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            raise DeclarationError(
-                f"{what} has the {parameter.kind.description} parameter {parameter.name!r}, but the arguments of a "
-                "job are stored by their names: use ordinary parameters, which may be lists and dicts"
-            )
     if options.get("every") is not None and signature.parameters:
         raise DeclarationError(
             f"{what} has a schedule, which passes no arguments: remove its parameters, or schedule another job that "
@@ -159,64 +156,35 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
     return signature
 
 
-def _payload_type(function: Any, signature: inspect.Signature) -> Any:
-    """Returns a TypedDict of the function's parameters. Raises DeclarationError if one of them cannot be JSON."""
-    try:
-        annotations = {name: type_hint(function, name, include_extras=True) for name in signature.parameters}
-    except NameError as error:
-        raise DeclarationError(
-            f"the annotations of job {function.__qualname__} cannot be read: {error}; they are read when the job is "
-            "declared, so import what they name outside `if TYPE_CHECKING`"
-        ) from error
-    by_pydantic = any(map(_is_from_pydantic, annotations.values()))
-    fields = {
-        name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]
-        for name, parameter in signature.parameters.items()
-    }
-    # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
-    payload = import_module("typing_extensions" if by_pydantic else "typing").TypedDict(function.__name__, fields)
-    if by_pydantic:
-        payload.__pydantic_config__ = {"val_json_bytes": "base64"}
-        return payload
-    try:
-        problem = trouble(payload)
-    except TypeError as error:
-        problem = str(error)
-    if problem:
-        given = [
-            part for name, its in signature.parameters.items() for part in (its.default, *get_args(annotations[name]))
-        ]
-        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else ""
-        raise DeclarationError(
-            f"the arguments of job {function.__qualname__} must be JSON, such as ids: {problem}{hint}"
-        )
-    return payload
+def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
+    """Returns the worker of a job's queue. Flows are imported only when one calls the job."""
 
+    def call_directly(**keywords: Any) -> Any:
+        return declared.outermost()(**keywords)
 
-def _is_from_pydantic(annotation: Any) -> bool:
-    """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate."""
-    return (
-        hasattr(annotation, "__get_pydantic_core_schema__")
-        or hasattr(annotation, "__pydantic_fields__")
-        or type(annotation).__module__.startswith(("pydantic", "annotated_types"))
-        or any(map(_is_from_pydantic, get_args(getattr(annotation, "__value__", annotation))))
-        or hasattr(getattr(annotation, "__value__", None), "__pydantic_fields__")
-    )
+    # A coroutine would run outside the transaction of ``once``, so the executor has to refuse it.
+    call = call_directly if is_once else declared.call
 
+    def consume(payload: Any) -> Any:
+        if _is_step():
+            from .flows.step_worker import run_job
 
-def _worker(function: Any, signature: inspect.Signature) -> Callable[[Any], Any]:
-    markers = [name for name, its in signature.parameters.items() if is_marker(its.default)]
+            return run_job(declared.function, partial(call, **arguments.keywords(payload)))
+        return call(**arguments.keywords(payload))
 
-    def call(payload: Any) -> Any:
-        for name in markers:  # release 0.3 or another program may have published the call
-            if name not in payload:
-                raise Bury(f"it lacks the argument {name!r}, whose default is a marker. {OPEN_IT_YOURSELF}")
-        return function(**payload) if signature.parameters else function()  # the payload of a schedule is a Tick
+    async def consume_async(payload: Any) -> Any:
+        if _is_step():
+            from .flows.step_worker import run_job_async
 
-    async def call_async(payload: Any) -> Any:
-        return await call(payload)
+            return await run_job_async(declared.function, partial(declared.call_async, **arguments.keywords(payload)))
+        return await declared.call_async(**arguments.keywords(payload))
 
-    worker = call_async if inspect.iscoroutinefunction(function) else call
-    name_after(worker, function)
-    vars(worker)["is_job"] = True
+    worker = consume_async if inspect.iscoroutinefunction(declared.function) else consume
+    name_after(worker, declared.function)
+    vars(worker).update(is_job=True, function=declared.function)
     return worker
+
+
+def _is_step() -> bool:
+    attempt = running.get()
+    return attempt is not None and h.STEP_OPTIONS in attempt.messages[0].headers

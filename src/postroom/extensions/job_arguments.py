@@ -1,13 +1,28 @@
-"""Turns the calls of a job into payloads, which have the arguments by their names."""
+"""Turns the calls of a job or a flow into payloads, which have the arguments by their names, and back."""
 
 import inspect
-from collections.abc import Iterable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NotRequired, get_args
 
-from postroom.errors import WrongPayload
+import msgspec
+
+from postroom.base.signals import Bury, NeedsNewerCode
+from postroom.base.system.annotations import type_hint
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import arguments_type, decoded_by_pydantic
+from postroom.base.wire.decodable import trouble
+from postroom.base.wire.message import Message
+from postroom.errors import DeclarationError, WrongPayload
+from postroom.extend import Queue
 
 from .enqueuer import hint_for_call
+
+log = logging.getLogger("postroom")
+
+UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
+"""Seconds after its publish for which a call with an unknown argument waits for newer code."""
 
 OPEN_IT_YOURSELF: Final = (
     "Only its framework resolves a marker such as Depends(…). Pass a value instead, or open a session or a client "
@@ -24,21 +39,105 @@ _MARKER_MODULES: Final = (
     "dependency_injector.wiring",
 )
 _PLAIN: Final = frozenset((int, str, float, bool, type(None), list, dict))
+_split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def payload_type(what: str, function: Callable[..., Any], signature: inspect.Signature) -> Any:
+    """Returns a TypedDict of the parameters in ``signature``. Raises DeclarationError if one of them has no name or
+    cannot be JSON. ``what`` names the job or the flow."""
+    parameters = signature.parameters
+    for name, parameter in parameters.items():
+        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            raise DeclarationError(
+                f"{what} has the {parameter.kind.description} parameter {name!r}, but its arguments are stored by "
+                "their names: use ordinary parameters, which may be lists and dicts"
+            )
+    try:
+        annotations = {name: type_hint(function, name, include_extras=True) for name in parameters}
+    except NameError as error:
+        raise DeclarationError(
+            f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
+            "they name outside `if TYPE_CHECKING`"
+        ) from error
+    fields = {
+        name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]
+        for name, parameter in parameters.items()
+    }
+    payload = arguments_type(function.__name__, fields)
+    try:
+        problem = "" if decoded_by_pydantic(payload) else trouble(payload)
+    except TypeError as error:
+        problem = str(error)
+    if problem:
+        given = [part for name in parameters for part in (parameters[name].default, *get_args(annotations[name]))]
+        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else ""
+        raise DeclarationError(f"the arguments of {what} must be JSON, such as ids: {problem}{hint}")
+    return payload
+
+
+def fields_in(body: bytes) -> dict[str, msgspec.Raw] | None:
+    """Returns the undecoded fields of a JSON object, or None if the body is something else."""
+    try:
+        return _split(body)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+
+
+def check_known(name: str, parameters: frozenset[str], event: Message, clock: Callable[[], float]) -> None:
+    """Raises NeedsNewerCode if a recent ``enqueue`` has given an argument that is none of the ``parameters``, as
+    during a deploy. Later it only warns, because the parameter may have been removed."""
+    if h.CALL not in event.headers:
+        return
+    arguments = fields_in(event.body)
+    if arguments is None or parameters.issuperset(arguments):
+        return
+    unknown = ", ".join(repr(argument) for argument in arguments if argument not in parameters)
+    if clock() - event.published < UNKNOWN_ARGUMENT_TIMEOUT:
+        raise NeedsNewerCode(
+            f"{name} has no parameter {unknown:.200} here. Ten minutes after its enqueue, the call runs without it"
+        )
+    log.warning("%s %s runs without the argument %.200s, for which it has no parameter", name, event.id, unknown)
 
 
 class Arguments:
-    """Implements ``enqueuer.Payloads`` for a job. With ``fills_defaults``, a payload also has the arguments that the
-    call has left out, because one of them may be the queue's key."""
+    """Implements ``enqueuer.Payloads`` for a job, or for a flow with several parameters."""
 
-    def __init__(self, job: str, signature: inspect.Signature, fills_defaults: bool) -> None:
-        self._job = job
+    def __init__(self, name: str, signature: inspect.Signature, kind: str = "job") -> None:
+        self._name = name
+        self._what = f"{kind} {name!r}"
         self._signature = signature
-        parameters = signature.parameters
-        self._positional = [name for name, its in parameters.items() if its.kind is not its.KEYWORD_ONLY]
-        defaults = {name: its.default for name, its in parameters.items() if its.default is not its.empty}
-        self._names = frozenset(parameters)
-        self._required = self._names.difference(name for name in defaults if not is_marker(defaults[name]))
-        self._defaults = defaults if fills_defaults else {}
+        self._positional: list[str] = []
+        defaults = {}
+        for parameter in signature.parameters.values():
+            if parameter.kind is not parameter.KEYWORD_ONLY:
+                self._positional.append(parameter.name)
+            if parameter.default is not parameter.empty:
+                defaults[parameter.name] = parameter.default
+        self._markers = [name for name, default in defaults.items() if is_marker(default)]
+        self._names = frozenset(signature.parameters)
+        self._required = self._names.difference(defaults).union(self._markers)
+        self._declared_defaults = defaults
+        self._defaults: dict[str, Any] = {}
+        self.by_name = bool(self._names)
+
+    def serve(self, queue: Queue[Any]) -> None:
+        """Makes these the arguments of the queue's events. If the queue has keys, a payload also gets the arguments
+        that its call has left out, because one of them may be the key."""
+        queue.adapt = self.adapt
+        if queue.has_keys:
+            self._defaults = self._declared_defaults
+
+    def adapt(self, event: Message, clock: Callable[[], float]) -> bytes:
+        """Implements ``Queue.adapt``."""
+        check_known(self._name, self._names, event, clock)
+        return event.body
+
+    def keywords(self, payload: Any) -> Mapping[str, Any]:
+        """Returns the arguments for the function. Raises Bury if one of them would be a marker."""
+        for name in self._markers:  # Release 0.3 or another program may have published the call.
+            if name not in payload:
+                raise Bury(f"it lacks the argument {name!r}, whose default is a marker. {OPEN_IT_YOURSELF}")
+        return payload if self._names else {}  # The payload of a schedule is a Tick.
 
     def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         # ``Signature.bind`` would take as long as the rest of a bulk enqueue, so it only explains a mistake.
@@ -60,7 +159,7 @@ class Arguments:
             return self.of_call((), item)
         example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
         raise WrongPayload(
-            f"each call for {self._job}.enqueue_many is a dict or a tuple of arguments, as in [{{{example}}}], "
+            f"each call for {self._name}.enqueue_many is a dict or a tuple of arguments, as in [{{{example}}}], "
             f"and this is of type {type(item).__name__}"
         )
 
@@ -70,7 +169,7 @@ class Arguments:
         except TypeError as error:
             names = ", ".join(self._signature.parameters)
             hint = hint_for_call([name for name in kwargs if name not in self._names])
-            raise WrongPayload(f"job {self._job!r} takes ({names}): {error}{hint}") from None
+            raise WrongPayload(f"{self._what} takes ({names}): {error}{hint}") from None
         call.apply_defaults()
         self._refuse_markers(call.arguments.items())
 
@@ -78,7 +177,7 @@ class Arguments:
         for name, value in arguments:
             if is_marker(value):
                 raise WrongPayload(
-                    f"job {self._job!r} would get {type(value).__name__}(…) itself as its argument {name!r}. "
+                    f"{self._what} would get {type(value).__name__}(…) itself as its argument {name!r}. "
                     f"{OPEN_IT_YOURSELF}"
                 )
 
@@ -90,4 +189,4 @@ def is_marker(value: object) -> bool:
 
 @lru_cache(1000)
 def _is_marker_type(kind: type) -> bool:
-    return any(each.__module__.startswith(_MARKER_MODULES) for each in kind.__mro__)
+    return any(base.__module__.startswith(_MARKER_MODULES) for base in kind.__mro__)

@@ -48,7 +48,8 @@ class Once(Extension):
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Returns a handler that runs a ``once=True`` worker in a transaction that records its events, and skips
-        events that are recorded already. Raises PostroomError if the table is missing."""
+        events that are recorded already. A job that a flow calls opens its own, which also stores its result. Raises
+        PostroomError if the table is missing."""
         bridge, assignment = _bridge(queue), assignments()[queue]
         self._assignments[queue] = assignment
         inbox = self._inboxes[queue] = _inbox(queue)
@@ -57,7 +58,7 @@ class Once(Extension):
 
         def run_once(attempt: Attempt) -> Any:
             its = assignment.for_event(attempt.messages[0].headers)
-            if not its.options.once:
+            if not its.options.once or h.STEP_OPTIONS in attempt.messages[0].headers:
                 return handler(attempt)
             # Another program may have published an id without its job.
             ids = [id_for_job(its.queue.job, event.id) for event in attempt.events]
@@ -67,7 +68,8 @@ class Once(Extension):
             return run_once
 
         async def run_once_async(attempt: Attempt) -> Any:
-            if not assignment.for_event(attempt.messages[0].headers).options.once:
+            headers = attempt.messages[0].headers
+            if not assignment.for_event(headers).options.once or h.STEP_OPTIONS in headers:
                 return await handler(attempt)
             return await bridge.run(partial(run_once, attempt))
 
@@ -78,7 +80,7 @@ class Once(Extension):
         would not give. Drops an event that cancels another, after recording the id if the worker is ``once=True``."""
         its = self._assignments[queue].for_event(message.headers) if queue in self._assignments else None
         inbox = self._inboxes.get(queue) if its is not None and its.options.once else None
-        if inbox is not None and h.awaits_result(message.headers):
+        if inbox is not None and h.awaits_result(message.headers) and h.STEP_OPTIONS not in message.headers:
             raise Unsupported(
                 f"queue {queue!r} has a worker declared once=True, which returns no results for requests and flows; "
                 "publish to it instead"

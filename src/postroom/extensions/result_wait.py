@@ -13,12 +13,12 @@ from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
+from postroom.base.wire.values import ValueType
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import Queue, broker, current, find_assignment, running, uncommitted
 
 from .event_status import EventStatus, known_status
 from .flows.signals import has_flow
-from .flows.values import ValueType
 from .results import outcomes
 from .results.discarded import why_discarded
 from .results.results import Row, results

@@ -209,6 +209,9 @@ class SQLAlchemyDatabase:
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         return sessions.for_thread(act, self._candidates("a cancellation"))
 
+    def call_in_transaction(self, act: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.to_thread(self.for_thread(act))
+
     def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         return sessions.for_task(start, self.binding)
 

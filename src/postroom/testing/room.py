@@ -239,6 +239,7 @@ def open_room() -> Iterator[Room]:
         finally:
             _room.commits.end()
     finally:
+        _room._transaction.close()
         _room = None
         del broker.asked, broker.published
         swap(real)

@@ -2,6 +2,8 @@
 
 import logging
 import sys
+from collections.abc import Callable
+from functools import partial, update_wrapper
 from typing import Any
 
 from postroom.errors import PostroomError
@@ -23,10 +25,16 @@ class TestTransaction:
         for alias, connection in self._connections:
             self._depths[alias] = len(connection.savepoint_ids)
             self._done[alias] = len(connection.run_on_commit)
+            connection.on_commit = partial(_register_tracked, connection)
             if any(_publishes(callback) for _, callback, _ in connection.run_on_commit):
                 # From setUpTestData. The end of the test rolls this back.
                 with connection.cursor() as cursor:
                     cursor.execute("DELETE FROM postroom_outbox")
+
+    def close(self) -> None:
+        """Gives the connections their own ``on_commit`` back."""
+        for _, connection in self._connections:
+            vars(connection).pop("on_commit", None)
 
     def commit(self) -> None:
         """Runs the on-commit callbacks, unless the test is inside another ``atomic()``. As on a real commit, the
@@ -49,12 +57,41 @@ class TestTransaction:
         # A callback may add others.
         while len(callbacks) > self._done[alias]:
             _, callback, robust = callbacks.pop(self._done[alias])
+            if isinstance(callback, _TrackedCallback) and callback.has_run:
+                continue
             try:
                 callback()
             except Exception:
                 if not robust:
                     raise
                 log.exception("a callback of on_commit(robust=True) failed")
+
+
+class _TrackedCallback:
+    """An on-commit callback that knows whether it has run. ``captureOnCommitCallbacks`` runs callbacks without
+    removing them, so ``commit`` would run them again. For a test's assertions, it behaves like the callback."""
+
+    def __init__(self, callback: Callable[[], object]) -> None:
+        update_wrapper(self, callback)
+        self._callback = callback
+        self.has_run = False
+
+    def __call__(self) -> object:
+        self.has_run = True
+        return self._callback()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._callback, name)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other == self._callback
+
+    def __hash__(self) -> int:
+        return hash(self._callback)
+
+
+def _register_tracked(connection: Any, func: Any, robust: bool = False) -> None:
+    type(connection).on_commit(connection, _TrackedCallback(func) if callable(func) else func, robust)
 
 
 def _publishes(callback: Any) -> bool:

@@ -269,7 +269,6 @@ class User:
         ({"a": {(1, 2): 3}}, r"payload\['a'\] has keys that are not text or numbers"),
         ({"a": ["\ud800"]}, r"payload\['a'\]\[0\]: .*surrogates"),
         (User(), "payload is of type User"),
-        ([Data("a", Model.model_construct())], r"payload\[0\]\.team is of type Model: .* a field of another model"),
     ],
 )
 def test_the_error_says_what_in_the_payload_is_not_json(payload, reason) -> None:

@@ -62,7 +62,7 @@ class Nested(pydantic.BaseModel):
 
 class Node(msgspec.Struct):
     nodes: "list[Node]" = []
-    path: pathlib.Path | None = None
+    plain: Plain | None = None
 
 
 class Tree(msgspec.Struct):
@@ -80,11 +80,6 @@ class Point(NamedTuple):
 @dataclass
 class Generally(Generic[T]):
     it: T
-
-
-@dataclass
-class WithModel:
-    model: Model
 
 
 @dataclass
@@ -110,14 +105,9 @@ class Frozen:
 @pytest.mark.parametrize(
     ("kind", "body", "found"),
     [
-        (Node, b'{"path": "/"}', "Node.path is a Path, which no JSON becomes"),
+        (Node, b'{"plain": 1}', "Node.plain is a Plain, which no JSON becomes"),
         (Row, b'{"cells": [[1, {}]]}', "Row.cells[…][…] is a Plain"),
         (Point, b'["x"]', "Point.at is a Pattern"),
-        (
-            WithModel,
-            b'{"model": {"number": 1}}',
-            "WithModel.model is a Model, which no JSON becomes: a pydantic",
-        ),
         (WithNumber, b'{"number": 1}', "WithNumber.number is a Number"),
         (WithShape, b'{"shape": 1}', "WithShape.shape is a Shape"),
         (list[Arbitrary], b'[{"plain": 1}]', "Arbitrary holds what no JSON becomes"),

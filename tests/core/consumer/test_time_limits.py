@@ -91,7 +91,9 @@ def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
     consumer = stage.consumer("--queue", "quick", "--grace", "0.3")
     stage.publish("quick", {"n": "good"})
     stage.until(lambda: stage.dead("quick") and "good" in stage.ns())
-    assert stage.reasons("quick") == {late: "it killed 2 executors; the last was killed at its hard time limit"}
+    assert stage.reasons("quick") == {
+        late: "all 3 attempts failed; in the last its executor was killed at its hard time limit"
+    }
     assert stage.stop(consumer) == 0
 
 
@@ -100,7 +102,7 @@ def test_the_hard_limit_of_a_batch_buries_exactly_one(simulated: SimulatedStage)
     consumer = simulated.consumer("--queue", "timed_batch", "--grace", "0.3")
     simulated.until(lambda: simulated.dead("timed_batch") and simulated.empty("timed_batch"))
     assert simulated.reasons("timed_batch") == {
-        ids[1]: "it killed 2 executors; the last was killed at its hard time limit"
+        ids[1]: "all 3 attempts failed; in the last its executor was killed at its hard time limit"
     }
     assert {n for done in simulated.effects("batch done") for n in done["ns"]} == {0, 2}
     assert simulated.stop(consumer) == 0

@@ -1,8 +1,6 @@
 """What a flow remembers, on queues in memory."""
 
 import asyncio
-import ntpath
-import posixpath
 import sys
 import time
 from dataclasses import dataclass
@@ -363,21 +361,6 @@ def test_during_a_deploy_a_flow_waits_for_the_code_that_fits(postroom: Room) -> 
     assert not versions
 
 
-def test_a_function_that_has_moved_is_the_same_step(postroom: Room) -> None:
-    basename = [posixpath.basename, ntpath.basename]
-
-    @flow("shop")
-    def sell(run: Run, order: int) -> None:
-        run.step(basename[0], "a")
-        run.wait_for("sent")
-
-    event = queue_json_publish("shop", 7)
-    postroom.drain()
-    del basename[0]
-    notify_flow("shop", event, "sent")
-    assert postroom.drain().buried == 0
-
-
 @pytest.mark.parametrize("alias", [True, False])
 def test_a_function_that_was_renamed(postroom: Room, monkeypatch: pytest.MonkeyPatch, alias: bool) -> None:
     function = [note]
@@ -407,11 +390,9 @@ def test_what_cannot_be_a_flow_is_refused() -> None:
     async def generator(run: Run):
         yield
 
-    def three(run: Run, one: int, two: int) -> None: ...
-
     def without(order: int) -> None: ...
 
-    for wrong in (generator, three, without):
+    for wrong in (generator, without):
         with pytest.raises(DeclarationError, match="cannot be a flow"):
             flow("wrong")(wrong)
     with pytest.raises(DeclarationError, match="cannot be a flow: its first argument is a Run"):

@@ -114,7 +114,7 @@ def test_a_running_flow_is_interrupted_and_compensates(stage):
     event = queue_json_publish("trips", None)
     stage.consumer("--queue", "trips", app=APP)
     stage.until(lambda: stage.ns("begin"))
-    assert cancel_event("trips", event) is False
+    assert cancel_event("trips", event) is None
     assert cancel_event("trips", event, running=True) is True
     stage.until(lambda: list_flows("trips", "cancelled"))
     assert (stage.ns("begin"), stage.ns("end"), stage.ns("undone")) == (["never"], [], ["trip"])
@@ -140,7 +140,7 @@ def test_a_flow_is_not_taken_from_a_consumer_that_does_not_answer(simulated):
     consumer = simulated.consumer("--queue", "trips", app=APP)
     simulated.until(lambda: simulated.ns("begin"))
     consumer.send_signal(signal.SIGSTOP)
-    assert cancel_event("trips", event) is False
+    assert cancel_event("trips", event) is None
     consumer.send_signal(signal.SIGCONT)
     simulated.open_gate("never")
     result(simulated, "trips", event)

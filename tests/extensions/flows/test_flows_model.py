@@ -8,7 +8,6 @@ from functools import cache
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from tests.extensions.flows.model.application import RELEASED_API
 from tests.extensions.flows.model.histories import (
     Cancel,
     Crash,
@@ -107,7 +106,7 @@ def test_any_program_survives_any_history(examples):
         @settings(
             max_examples=examples, derandomize=True, database=None, deadline=None, suppress_health_check=HealthCheck
         )
-        @given(cases(RELEASED_API))
+        @given(cases())
         def each(case):
             use(case)
 

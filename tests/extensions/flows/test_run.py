@@ -4,6 +4,7 @@ import asyncio
 import time
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -418,7 +419,7 @@ def test_gather_is_refused_before_any_step_runs(postroom):
         await asyncio.gather(run.step(fetch, "a"), run.step(fetch, "b"))
 
     queue_json_publish("agent", None)
-    with pytest.raises(DeclarationError, match=r"await run\.all or run\.each"):
+    with pytest.raises(DeclarationError, match=r"use run\.all or run\.each"):
         postroom.drain()
     assert effects == []
 
@@ -473,3 +474,54 @@ def test_a_finished_step_that_returns_nothing_never_runs_again(postroom):
     queue_json_publish("orders", 7)
     postroom.drain()
     assert sent == [7]
+
+
+def test_a_library_calls_steps_in_a_task_of_its_own(postroom):
+    async def library(run):
+        await run.options(name="agent__model.request:a/b").step(do, "model")
+        await run.sleep(1)
+        return await run.step(do, "tool")
+
+    @flow("agent")
+    async def agent(run):
+        return await asyncio.create_task(library(run))
+
+    assert result_of(postroom, "agent") == "tool"
+    assert effects == ["model", "tool"]
+
+
+def test_a_step_that_outlives_its_flow_is_refused(postroom):
+    tasks = []
+
+    @flow("agent")
+    async def agent(run):
+        tasks.append(asyncio.create_task(run.step(asyncio.sleep, 0.05)))
+        await asyncio.sleep(0.01)
+
+    agent.enqueue()
+    with pytest.raises(DeclarationError, match="has returned while one of its steps was running in another task"):
+        postroom.drain()
+
+
+def test_wait_for_cannot_limit_a_wait(postroom):
+    @flow("agent")
+    async def agent(run):
+        await asyncio.wait_for(run.wait_for("paid"), 5)
+
+    agent.enqueue()
+    with pytest.raises(DeclarationError, match=r"inside asyncio\.timeout, which would never fire"):
+        postroom.drain()
+
+
+def resize(picture: int) -> str:
+    raise AssertionError("it is mocked")
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"autospec": True}, {"new": lambda picture: "small"}], ids=["mock", "autospec", "fake"]
+)
+def test_a_parallel_step_can_be_mocked(postroom, options):
+    flow("album")(lambda run: run.each(resize, [1, 2]) + run.all(partial(resize, 3)))
+    with patch(f"{__name__}.resize", **options) as mock:
+        mock.return_value = "small"
+        assert result_of(postroom, "album") == ["small"] * 3

@@ -10,6 +10,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply, of_error
 from postroom.base.wire.steps import StepReport
 
+from .blame import OVERDUE
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
 IN_PLACE_TIMEOUT = 600.0  # seconds for which an ordered event may be retried while later ones wait
@@ -39,12 +40,14 @@ Verdict = Ack | Reschedule | Bury
 
 class Limits(Struct, frozen=True):
     """A queue's retry options: see ``Queue``. ``in_place`` is true for an ordered event, which is retried without
-    leaving its position, while later events of its key wait."""
+    leaving its position, while later events of its key wait. See ``QueuePolicy`` for
+    ``handles_last_crash``."""
 
     max_attempts: int
     backoff: float
     max_crashes: int
     in_place: bool = False
+    handles_last_crash: bool = False
 
 
 class Moment(Struct, frozen=True):
@@ -199,7 +202,8 @@ def _again(message: Message, headers: Headers, delay: float, limits: Limits, mom
 
 
 def _cleared(headers: Headers) -> Headers:
-    """Removes the headers for a suspect and for needing newer code, which an outcome makes obsolete."""
+    """Removes the headers that an outcome makes obsolete."""
+    headers.pop(h.EXHAUSTED, None)
     headers.pop(h.SUSPECT, None)
     headers.pop(h.NEWER_SINCE, None)
     return headers
@@ -207,8 +211,9 @@ def _cleared(headers: Headers) -> Headers:
 
 def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> Verdict:
     """Returns the verdict for an event that killed its executor: a retry with backoff, or a burial at ``max_crashes``
-    or ``max_attempts``. A crash also counts as a failed attempt. ``how`` completes the sentence "its executor …", as
-    in "was killed by signal SIGSEGV"."""
+    or ``max_attempts``. A crash also counts as a failed attempt. A kill at the time limit is a timeout like any
+    other, which only ``max_attempts`` limits. ``how`` completes the sentence "its executor …", as in "was killed by
+    signal SIGSEGV"."""
     headers = message.headers
     attempts = h.number(headers, h.ATTEMPTS) + 1
     crashes = h.number(headers, h.CRASHES) + 1
@@ -219,12 +224,18 @@ def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> V
     fresh.pop(h.TRACEBACK, None)
     fresh.pop(h.FAILED_STEP, None)
     fresh[h.LAST_CRASH] = attempts
-    if crashes >= limits.max_crashes:
-        return buried(fresh, f"it killed {crashes} executors; the last {how}", "", moment)
-    if attempts >= limits.max_attempts:
+    if how == OVERDUE:
+        fresh[h.LAST_TIMEOUT] = attempts
+    if crashes >= limits.max_crashes and how != OVERDUE:
+        exhausted, reason = "max_crashes", f"it killed {crashes} executors; the last {how}"
+    elif attempts >= limits.max_attempts:
+        exhausted = "max_attempts"
         reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
-        return buried(fresh, reason, "", moment)
-    return _again(message, fresh, backoff(attempts, limits.backoff, moment.chance), limits, moment)
+    else:
+        return _again(message, fresh, backoff(attempts, limits.backoff, moment.chance), limits, moment)
+    if limits.handles_last_crash and h.EXHAUSTED not in headers:
+        return Reschedule(fresh | {h.EXHAUSTED: exhausted}, 0.0)
+    return buried(fresh, reason, "", moment)
 
 
 def _of_same_generation(message: Message, headers: Headers) -> Headers:

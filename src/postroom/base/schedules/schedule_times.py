@@ -34,13 +34,15 @@ class Tick(Struct, frozen=True):
 class Schedule(Struct, frozen=True):
     """When the events of a queue are due: at each multiple of ``seconds`` since midnight UTC of 1970-01-01, or at the
     times of a ``cron`` expression in a ``timezone``. ``weekdays`` keeps only those times that are on these days,
-    where Sunday is 0. The expression cannot say that, because it matches the day of the month *or* the weekday."""
+    where Sunday is 0. The expression cannot say that, because it matches the day of the month *or* the weekday.
+    ``has_default_zone`` is true if ``cron`` was given no time zone."""
 
     seconds: float = 0.0
     cron: str = ""
     timezone: str = "UTC"
     missed: Missed = "latest"
     weekdays: tuple[int, ...] = ()
+    has_default_zone: bool = False
 
     def __str__(self) -> str:
         if self.weekdays:
@@ -110,14 +112,16 @@ def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[
             yield time.astimezone(timezone)
 
 
-def cron(expression: str, timezone: "str | tzinfo" = "UTC") -> Schedule:
+def cron(expression: str, timezone: "str | tzinfo | None" = None) -> Schedule:
     """Returns a schedule for the option ``every``.
 
     Args:
         expression: Minute, hour, day of the month, month and weekday, as in ``"0 7 * * mon"``, or a nickname such as
             ``"@daily"``. Six fields begin with the second.
-        timezone: A name such as ``"Europe/Berlin"``, or a ``ZoneInfo``.
+        timezone: A name such as ``"Europe/Berlin"``, or a ``ZoneInfo``. The default is UTC, also in Django.
     """
+    if timezone is None:
+        return Schedule(cron=expression, has_default_zone=True)
     return Schedule(cron=expression, timezone=str(timezone).strip())
 
 

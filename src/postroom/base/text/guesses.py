@@ -45,6 +45,7 @@ OPTIONS: Final = _by_guess(
         "with_options(expires=…)": "expires ttl max_age",
         "with_options(urgent=True)": "urgent priority at_front",
         "with_options(event_id=…)": "event_id task_id job_id",
+        "with_options(connection=…)": "connection session db db_session conn transaction",
         "with_options(headers=…)": "headers meta labels",
         "@job(max_attempts=…)": "max_attempts retry retries max_retries max_tries attempts retry_on_error",
         "@job(backoff=…)": "backoff retry_delay default_retry_delay retry_backoff min_backoff",
@@ -115,6 +116,15 @@ FLAGS: Final = _by_guess(
     }
 )
 """The flags of ``worker`` and ``process_queue``."""
+
+
+VARIABLES: Final = _by_guess(
+    {
+        "POSTROOM_BROKER": "POSTROOM_URL POSTROOM_BROKER_URL POSTROOM_DATABASE_URL POSTROOM_DSN POSTROOM_DB",
+        "POSTROOM_APP": "POSTROOM_MODULE POSTROOM_APPLICATION",
+    }
+)
+"""The environment variables."""
 
 
 def no_method(job: str, method: str) -> str:

@@ -1,10 +1,15 @@
-"""Converts between typed payloads and JSON, and validates both directions against the type."""
+"""Converts between typed values and JSON, and validates both directions against the type.
+
+Payloads, the arguments of jobs, their results and the results of steps all go through ``Codec``.
+"""
 
 import datetime
 import math
+import os
 import sys
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property, partial
+from importlib import import_module
 from typing import Any, Final, Generic, TypeVar, cast, get_args
 
 import msgspec
@@ -14,11 +19,6 @@ from postroom.errors import DeclarationError, WrongPayload
 from . import mismatch
 
 P = TypeVar("P")
-
-PYDANTIC_INSIDE: Final = (
-    ": a pydantic model can be the payload, an item of it as in list[Model], or a field of another model"
-)
-
 
 SAFE_DEPTH: Final = 100
 """The levels of nesting that work everywhere. Deeper ones are accepted as far as Python's recursion limit allows."""
@@ -39,7 +39,41 @@ def _plain(value: Any) -> Any:
         return float.__pos__(value)
     if isinstance(value, datetime.date | datetime.time):
         return value.isoformat()
-    raise _NotJson
+    if _is_path(type(value)):
+        return os.fspath(value)
+    if _is_lazy_text(value):
+        return _plain(str(value))
+    raise _NotJson(f"there is no JSON for {type(value).__qualname__}")
+
+
+def _is_path(cls: Any) -> bool:
+    pathlib = sys.modules.get("pathlib")  # A process that only publishes may not have imported it.
+    return pathlib is not None and isinstance(cls, type) and issubclass(cls, pathlib.PurePath)
+
+
+def _is_lazy_text(value: Any) -> bool:
+    """Returns whether this is a lazy string of Django, such as a translation or the result of ``reverse_lazy``."""
+    functional = sys.modules.get("django.utils.functional")
+    return functional is not None and isinstance(value, functional.Promise) and hasattr(value, "casefold")
+
+
+def is_built_by_hook(cls: Any) -> bool:
+    """Returns whether ``Codec`` decodes this class although msgspec does not: a pydantic model, a path, or a string
+    of safe HTML."""
+    is_html = isinstance(cls, type) and issubclass(cls, str) and hasattr(cls, "__html__")
+    return is_html or _is_path(cls) or is_pydantic(cls)
+
+
+def _build(cls: Any, data: Any) -> Any:
+    """Converts parsed JSON to a class that msgspec does not know."""
+    if is_pydantic(cls):
+        try:
+            return Codec(cls).decode(msgspec.json.encode(data))
+        except BadBody as error:
+            raise ValueError(str(error)) from None  # msgspec adds the place
+    if isinstance(data, str) and is_built_by_hook(cls):
+        return cls(data)
+    return data  # msgspec refuses it unless it is an instance of the class
 
 
 def with_models(value: Any) -> Any:
@@ -62,7 +96,9 @@ class _NotJson(TypeError):
     """The object has no JSON representation."""
 
 
-_encode = msgspec.json.Encoder(enc_hook=_plain).encode
+to_json = msgspec.json.Encoder(enc_hook=with_models).encode
+"""Returns any value that can be JSON as JSON. Raises TypeError, ValueError, OverflowError, RecursionError and
+BadBody."""
 _encode_with_models = msgspec.json.Encoder(enc_hook=_with_pydantic_types).encode
 
 
@@ -93,8 +129,8 @@ class Codec(Generic[P]):
                 self._adapter = sys.modules["pydantic"].TypeAdapter(type)
                 self._decode = partial(self._adapter.validate_json, **self._names)
             elif not self._pydantic:
-                self._decode = msgspec.json.Decoder(type).decode
-                _refuse_unknown(type)
+                self._decode = msgspec.json.Decoder(type, dec_hook=_build).decode
+                refuse_unknown(type)
         except (TypeError, RuntimeError) as error:
             raise DeclarationError(f"{name_of(type)} cannot be a payload type: {error}") from error
         except NameError as error:
@@ -110,8 +146,7 @@ class Codec(Generic[P]):
             if self._pydantic and isinstance(payload, self.type):
                 body = self._dump(payload)
             else:
-                body = _encode_with_models(payload) if self._contains_models else _encode(payload)
-                arriving = self.decode(body)
+                body, arriving = self.round_trip(payload)
                 if self._contains_models and (declared := _as_declared(payload, arriving)) != payload:
                     body = _encode_with_models(declared)
         except RecursionError:
@@ -126,6 +161,21 @@ class Codec(Generic[P]):
         if b"null" in body and has_nan(payload):
             raise WrongPayload(f"the payload for queue {queue!r} holds NaN or infinity, which JSON cannot carry")
         return body
+
+    def round_trip(self, value: Any) -> tuple[bytes, P]:
+        """Returns a value's JSON, and what that decodes to. Raises what ``to_json`` raises, and BadBody if the value
+        does not fit the type or would arrive as another class of a union."""
+        if not self._contains_models:
+            body = to_json(value)
+            return body, self.decode(body)
+        body = _encode_with_models(value)
+        arriving = self.decode(body)
+        _check_classes(value, arriving, self._classes)
+        return body, arriving
+
+    @cached_property
+    def _classes(self) -> set[Any]:
+        return _classes_in(self.type)
 
     def decode(self, body: bytes) -> P:
         """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody."""
@@ -143,7 +193,7 @@ class Codec(Generic[P]):
                 return cast(P, self.type.model_validate(data, **self._names))
             if self._contains_models:
                 return self.decode(_encode_with_models(data))
-            return cast(P, msgspec.convert(data, self.type))
+            return cast(P, msgspec.convert(data, self.type, dec_hook=_build))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
             raise self._mismatch(error) from None
 
@@ -164,7 +214,13 @@ class Codec(Generic[P]):
         # First as pydantic writes it by default, because other programs may read the computed fields. Last with the
         # aliases, for pydantic before 2.11.
         for form in ({}, {"round_trip": True, "by_alias": False}, {"round_trip": True, "by_alias": True}):
-            body = cast(bytes, payload.model_dump_json(**form).encode())
+            try:
+                body = cast(bytes, payload.model_dump_json(**form).encode())
+            except ValueError as error:
+                # pydantic has no exception class for a model that is nested too deeply or contains itself.
+                if "depth exceeded" in str(error) or "Circular reference detected" in str(error):
+                    raise RecursionError from error
+                raise
             try:
                 if self.decode(body) == payload:
                     return body
@@ -175,6 +231,58 @@ class Codec(Generic[P]):
         if first is None:
             raise refused
         return first  # a subclass, for example, never equals what arrives
+
+
+def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
+    """Returns the TypedDict by which a ``Codec`` converts named values. pydantic validates it if one of the fields
+    needs that, and otherwise msgspec."""
+    if not any(map(_needs_pydantic, fields.values())):
+        return import_module("typing").TypedDict(name, fields)
+    # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
+    typed = import_module("typing_extensions").TypedDict(name, fields)
+    typed.__pydantic_config__ = {"val_json_bytes": "base64"}
+    return typed
+
+
+def _needs_pydantic(annotation: Any) -> bool:
+    """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate."""
+    aliased = getattr(annotation, "__value__", annotation)
+    return (
+        hasattr(annotation, "__get_pydantic_core_schema__")
+        or hasattr(aliased, "__pydantic_fields__")
+        or type(annotation).__module__.startswith(("pydantic", "annotated_types"))
+        or any(map(_needs_pydantic, get_args(aliased)))
+    )
+
+
+def _classes_in(annotation: Any) -> set[Any]:
+    """Returns the models and dataclasses that an annotation names, also in the fields of a TypedDict."""
+    found, pending = set(), [annotation]
+    if hasattr(annotation, "__required_keys__"):
+        pending = list(annotation.__annotations__.values())
+    for part in pending:
+        part = getattr(part, "__value__", part)
+        if is_pydantic(part) or hasattr(part, "__dataclass_fields__"):
+            found.add(part)
+        pending += [inner for inner in get_args(part) if inner not in pending]
+    return found
+
+
+def _check_classes(sent: Any, arriving: Any, declared: set[Any]) -> None:
+    """Raises BadBody if an instance of a ``declared`` class arrives as another one with the same fields."""
+    if len(declared) < 2:
+        return
+    if isinstance(sent, dict) and isinstance(arriving, dict):
+        for key, value in sent.items():
+            _check_classes(value, arriving.get(key), declared)
+    elif isinstance(sent, list | tuple) and isinstance(arriving, list | tuple):
+        for sent_item, arriving_item in zip(sent, arriving, strict=False):
+            _check_classes(sent_item, arriving_item, declared)
+    elif {type(sent), type(arriving)} <= declared and not isinstance(sent, type(arriving)):
+        raise BadBody(
+            f"{type(sent).__name__} would be read as {type(arriving).__name__}: give each of them a Literal field "
+            "that tells them apart"
+        )
 
 
 def _as_declared(sent: Any, arriving: Any) -> Any:
@@ -200,10 +308,12 @@ def _as_declared(sent: Any, arriving: Any) -> Any:
     return sent
 
 
-def _refuse_unknown(type: Any) -> None:
+def refuse_unknown(type: Any) -> None:
     """Raises DeclarationError for a class that msgspec accepts as a type, but could decode only with a hook."""
 
     def hook(kind: Any, value: Any) -> Any:
+        if is_built_by_hook(kind):
+            return value
         raise DeclarationError(f"{name_of(kind)} cannot be a payload type: use its id, or make it a dataclass")
 
     try:
@@ -225,8 +335,6 @@ def _where(payload: Any, error: Exception) -> str:
         return f"{place}: {refused}"
     if isinstance(part, dict):
         return f"{place} has keys that are not text or numbers"
-    if is_pydantic(type(part)):
-        return f"{place} is of type {name_of(type(part))}{PYDANTIC_INSIDE}"
     return f"{place} is of type {name_of(type(part))}, which is not JSON: send its id, or text and numbers"
 
 
@@ -242,8 +350,8 @@ def _parts(value: Any) -> Iterator[tuple[str, Any]]:
 
 def _refused(value: Any) -> Exception | None:
     try:
-        _encode(value)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        to_json(value)
+    except (BadBody, TypeError, ValueError, OverflowError, RecursionError) as error:
         return error
     return None
 
@@ -278,7 +386,7 @@ def has_nan(value: Any) -> bool:
             pending += each.values()
         elif isinstance(each, list | tuple | set | frozenset):
             pending += each
-        elif hasattr(each, "model_dump"):
+        elif is_pydantic(type(each)):
             pending.append(each.model_dump())
         elif isinstance(each, msgspec.Struct):
             pending += msgspec.structs.astuple(each)
@@ -286,6 +394,19 @@ def has_nan(value: Any) -> bool:
             fields = sys.modules["dataclasses"].fields(each)
             pending += (getattr(each, field.name, None) for field in fields)
     return False
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass, a struct, a model or a named tuple, and nothing for other values."""
+    kind = type(value)
+    names: Iterable[str]
+    if is_pydantic(kind):
+        names = sorted(value.model_fields_set)  # a default may be the time, or random
+    else:
+        declared = ("__struct_fields__", "__dataclass_fields__", *(["_fields"] if isinstance(value, tuple) else []))
+        names = next((getattr(kind, attribute) for attribute in declared if hasattr(kind, attribute)), ())
+        names = names or [attribute.name for attribute in getattr(kind, "__attrs_attrs__", ())]
+    return {name: getattr(value, name, None) for name in names}
 
 
 def name_of(type: Any) -> str:

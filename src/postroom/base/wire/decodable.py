@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 import msgspec.inspect as kinds
 
-from .codec import PYDANTIC_INSIDE, decoded_by_pydantic, is_pydantic, mentions_pydantic, name_of
+from .codec import decoded_by_pydantic, is_built_by_hook, is_pydantic, mentions_pydantic, name_of
 
 _JSON: tuple[Any, ...] = (None, True, 1, 1.5, "", [], {})
 _NO_KEYS = (
@@ -45,10 +45,8 @@ def _of_kind(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
         return
     seen.add(id(kind))
     if isinstance(kind, kinds.CustomType) and not _comes_from_json(kind.cls):
-        advice = "; take a type of JSON, such as str, and make it where it is used"
-        if is_pydantic(kind.cls):
-            advice = PYDANTIC_INSIDE
-        yield f"{where} is a {name_of(kind.cls)}, which no JSON becomes{advice}"
+        advice = "take a type of JSON, such as str, and make it where it is used"
+        yield f"{where} is a {name_of(kind.cls)}, which no JSON becomes; {advice}"
     if isinstance(kind, kinds.DictType) and _is_no_key(kind.key_type):
         yield f"{where} has keys that are not text or numbers, which JSON cannot have"
     if isinstance(kind, kinds.SetType | kinds.FrozenSetType) and _is_unhashable(kind.item_type):
@@ -67,7 +65,7 @@ def _parts(kind: Any, where: str) -> Iterator[tuple[str, kinds.Type]]:
 
 def _comes_from_json(cls: Any) -> bool:
     try:
-        return any(isinstance(value, cls) for value in _JSON)
+        return is_built_by_hook(cls) or any(isinstance(value, cls) for value in _JSON)
     except TypeError:  # a protocol that does not support isinstance
         return False
 

@@ -18,6 +18,7 @@ URGENT: Final = "postroom-urgent"  # True: it overtakes the events that wait and
 UNIQUE_BY: Final = "postroom-unique-by"  # of the events with the same limit key and this value that wait, one runs
 TIMEOUT: Final = "postroom-timeout"  # seconds: the soft time limit, in the place of its queue's
 HARD_TIMEOUT: Final = "postroom-hard-timeout"  # seconds of run time after which its executor is killed
+CALL: Final = "postroom-call"  # True: ``enqueue`` has published it, and the payload has arguments by their names
 VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many failed attempts count towards max_attempts
 CRASHES: Final = "postroom-crashes"  # how many crashes count towards max_crashes
@@ -30,11 +31,14 @@ HELD: Final = "postroom-held"  # seconds since the epoch: when its retries in pl
 NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
 LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
 LAST_CRASH: Final = "postroom-last-crash"  # the number of the latest attempt that killed the executor
+LAST_TIMEOUT: Final = "postroom-last-timeout"  # the number of the latest attempt that was killed at its time limit
+EXHAUSTED: Final = "postroom-exhausted"  # the option, such as max_crashes, that its latest crash has used up
 FAILED_STEP: Final = "postroom-failed-step"  # the name of the flow's step in which the latest failure happened
 CANCELS: Final = "postroom-cancels"  # True: its worker does not run, now or later, for an event with this id
 
 PARENT: Final = "postroom-parent"  # the queue, a space, and the id of the event whose worker has published this one
 STEP: Final = "postroom-step"  # the flow's step that gets the worker's result
+STEP_OPTIONS: Final = "postroom-step-options"  # a flow calls the job as a step, with these options as JSON
 RUNNER: Final = "postroom-runner"  # the token of an event that Postroom has published to resume a flow
 
 REPLY_TO: Final = "postroom-reply-to"  # the address for the reply: the event is a request
@@ -61,6 +65,8 @@ _OF_FAILURES: Final = (
     NEWER_SINCE,
     LAST_ERROR,
     LAST_CRASH,
+    LAST_TIMEOUT,
+    EXHAUSTED,
     FAILED_STEP,
     TRACEBACK,
 )
@@ -122,6 +128,11 @@ def has_just_crashed(headers: Mapping[str, Header]) -> bool:
     """Returns whether the event's latest failed attempt has killed its executor. Release 0.3 and earlier do not
     set ``LAST_CRASH``, so their crash is recognised only if all attempts have crashed."""
     return 0 < number(headers, ATTEMPTS) <= max(number(headers, LAST_CRASH), number(headers, CRASHES))
+
+
+def has_just_timed_out(headers: Mapping[str, Header]) -> bool:
+    """Returns whether the event's latest failed attempt was killed at its time limit."""
+    return 0 < number(headers, ATTEMPTS) == number(headers, LAST_TIMEOUT)
 
 
 def parent_of(headers: Mapping[str, Header]) -> tuple[str, str]:

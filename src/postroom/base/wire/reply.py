@@ -1,14 +1,12 @@
 """Replies to requests: a worker's result as JSON, or the name and message of an error. Nothing is pickled."""
 
-from typing import Any
-
 import msgspec
 from msgspec import Struct
 
 from postroom.errors import PostroomError, RequestFailed
 
 from . import headers as h
-from .codec import TOO_DEEP, BadBody, has_nan, parse
+from .codec import TOO_DEEP, BadBody, has_nan, parse, to_json
 from .message import Headers
 
 MAX_REPLY_BYTES = 1 << 20
@@ -17,10 +15,6 @@ MAX_ERROR_NAME_LENGTH = 255
 
 class WrongReply(PostroomError):
     """A worker's result cannot be encoded as JSON, or is too large. Callers see this class's name in their error."""
-
-    def __init__(self, message: str, *, too_large: bool = False) -> None:
-        super().__init__(message)
-        self.too_large = too_large
 
 
 class Reply(Struct):
@@ -31,33 +25,27 @@ class Reply(Struct):
 
 
 def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
-    """Returns a worker's result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
+    """Returns a result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
     try:
-        body = msgspec.json.encode(returned, enc_hook=_model)
+        body = to_json(returned)
     except RecursionError:
-        raise WrongReply(f"what the worker returned {TOO_DEEP}, or it contains itself", too_large=True) from None
-    except (TypeError, ValueError, OverflowError) as error:
+        raise WrongReply(f"the result {TOO_DEEP}, or it contains itself") from None
+    except (BadBody, TypeError, ValueError, OverflowError) as error:
         raise WrongReply(
-            f"the worker returned a {type(returned).__qualname__}, which is no JSON: {error}; return ids, or "
-            "text and numbers"
+            f"a {type(returned).__qualname__} is not JSON ({error}): return ids, or text and numbers"
         ) from error
-    if b"null" in body and has_nan(returned):
-        raise WrongReply("the worker returned NaN or infinity, which JSON cannot carry")
-    if len(body) > max_bytes:
-        raise WrongReply(f"the worker returned {len(body)} bytes as JSON, {max_bytes} are the most", too_large=True)
+    check_result(returned, body, max_bytes)
     return body
 
 
-def _model(value: Any) -> msgspec.Raw:
-    if not hasattr(value, "model_dump_json"):  # a pydantic model, which msgspec does not know
-        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
-    try:
-        return msgspec.Raw(value.model_dump_json())
-    except ValueError as error:
-        # pydantic has no exception class for a model that is nested too deeply or contains itself.
-        if "depth exceeded" in str(error) or "Circular reference detected" in str(error):
-            raise RecursionError from error
-        raise
+def check_result(returned: object, body: bytes, max_bytes: int) -> None:
+    """Raises WrongReply if a result's JSON has lost a NaN, or exceeds ``max_bytes``."""
+    if b"null" in body and has_nan(returned):
+        raise WrongReply("the result has NaN or infinity, which JSON cannot carry")
+    if len(body) > max_bytes:
+        raise WrongReply(
+            f"the result is {len(body)} bytes as JSON, and {max_bytes} are the most: return a reference to it"
+        )
 
 
 def of_error(error: str, text: str) -> Reply:

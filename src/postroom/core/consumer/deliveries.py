@@ -13,7 +13,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Answer, Cancel, Cancelling, Question, StatusQuestion
 from postroom.brokers.session import Delivery
-from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.executor.protocol import JobDeclaration, QueueDeclaration
 from postroom.errors import BrokerError
 
 from .executors import Executors
@@ -414,11 +414,11 @@ class Deliveries:
         return found
 
 
-def _why_newer(event: InFlightEvent, jobs: dict[str, int]) -> str:
+def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
     """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
     job is left to an executor, which ends it."""
     headers = event.delivery.message.headers
     name, deadline = h.name_of(headers), h.moment(headers, h.DEADLINE)
     if not name or (deadline is not None and deadline <= time.time()):
         return ""
-    return why_newer(headers, jobs.get(name))
+    return why_newer(headers, jobs[name].version if name in jobs else None)

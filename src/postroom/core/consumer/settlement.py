@@ -546,7 +546,10 @@ class Settlement:
     def limits(self, event: InFlightEvent) -> Limits:
         declared = self._queues[event.delivery.queue].declaration
         in_place = self._order_of(event) is not None
-        return Limits(declared.max_attempts, declared.backoff, declared.max_crashes, in_place)
+        max_attempts, backoff = declared.max_attempts, declared.backoff
+        if declared.jobs and (job := declared.jobs.get(h.name_of(event.delivery.message.headers))) is not None:
+            max_attempts, backoff = job.max_attempts, job.backoff
+        return Limits(max_attempts, backoff, declared.max_crashes, in_place, declared.policy.handles_last_crash)
 
     def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         self._log.consumed([event.delivery for event in events], seconds)

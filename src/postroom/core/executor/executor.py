@@ -49,6 +49,7 @@ from .protocol import (
     Forked,
     Frames,
     HooksDone,
+    JobDeclaration,
     QueueDeclaration,
     Ready,
     RecordBurial,
@@ -337,7 +338,10 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         policy=current().extensions.policy(queue.name, assignment.extensions),
         search_by=queue.search_by,
         keep_details=queue.keep_details,
-        jobs={name: job.queue.version for name, job in assignment.jobs.items()},
+        jobs={
+            name: JobDeclaration(job.queue.version, job.queue.max_attempts, job.queue.backoff)
+            for name, job in assignment.jobs.items()
+        },
         is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),
     )
 

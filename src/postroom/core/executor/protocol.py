@@ -41,7 +41,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 19
+PROTOCOL = 20
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -66,9 +66,17 @@ class Start(Struct, tag=1, array_like=True):
         return masked(super().__repr__())
 
 
+class JobDeclaration(Struct, frozen=True, array_like=True):
+    """The options of ``Queue`` that a job on a shared queue has for itself."""
+
+    version: int
+    max_attempts: int
+    backoff: float
+
+
 class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
-    """The options of a queue and its worker, as the consumer needs them. If jobs share the queue, ``jobs`` has the
-    version of each. ``is_job`` is true for a job, a flow or a task of Django, which may run beside itself."""
+    """The options of a queue and its worker, as the consumer needs them. If jobs share the queue, ``jobs`` has
+    their own. ``is_job`` is true for a job, a flow or a task of Django, which may run beside itself."""
 
     name: str
     kind: WorkerKind
@@ -83,7 +91,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     policy: QueuePolicy = QueuePolicy()
     search_by: tuple[str, ...] = ()
     keep_details: bool = False
-    jobs: dict[str, int] | None = None
+    jobs: dict[str, JobDeclaration] | None = None
     is_job: bool = False
 
     @property

@@ -15,7 +15,7 @@ from postroom.base.policy.verdict import FailureKind, why_newer
 from postroom.base.signals import Retry
 from postroom.base.text.printable import safe_record
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.codec import BadBody
 from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import encoded
@@ -134,18 +134,15 @@ class QueueRunner:
         return await asyncio.to_thread(encoded, returned) if h.REPLY_TO in headers else None
 
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
-        """Returns the outcome of an event that has raised ``error``, with the retry options of its rule, attempt or
-        job. Passes it to the extensions' ``on_failure`` first."""
+        """Returns the outcome of an event that has raised ``error``, with the retry options of its rule or
+        attempt. Passes it to the extensions' ``on_failure`` first."""
         attempt = running.get()
         own = attempt if attempt is not None and attempt.messages[0] is item else None
-        its = self._assignment.for_event(item.headers)
-        failed = failure(self.name, item.place, error, seconds, its.retry_rules, bool(own and own.checkpointed))
+        rules = self._assignment.for_event(item.headers).retry_rules
+        failed = failure(self.name, item.place, error, seconds, rules, bool(own and own.checkpointed))
         failed.steps = None if own is None else own.steps
         if own is not None and failed.kind is FailureKind.FAILED:
             failed.max_attempts = failed.max_attempts or own.max_attempts
-        if its.queue.job and failed.kind is FailureKind.FAILED:
-            failed.max_attempts = failed.max_attempts or its.queue.max_attempts
-            failed.backoff = its.queue.backoff if failed.backoff is None else failed.backoff
         try:
             for extension in self._select(Extension.on_failure, item.headers):
                 extension.on_failure(self.name, item, error, failed)
@@ -167,7 +164,7 @@ class QueueRunner:
                 admitting = self._select(Extension.admit, headers)
         for extension in admitting:
             extension.admit(self.name, item)
-        return self.decode(item.body, headers)
+        return self.decode(item)
 
     async def open_async(self, item: Item) -> Any:
         """Does what ``open`` does, without blocking the event loop, for an event for which it ``may_block``."""
@@ -178,7 +175,7 @@ class QueueRunner:
         self._check(item)
         for extension in self._select(Extension.admit, item.headers):
             await extension.admit_async(self.name, item)
-        return self.decode(item.body, item.headers)
+        return self.decode(item)
 
     def _select(self, hook: Callable[..., Any], headers: Container[str | None] = ()) -> list[Extension]:
         return self._extensions.select(hook, self._wanted, headers)
@@ -202,14 +199,14 @@ class QueueRunner:
                 "publish to it instead"
             )
 
-    def decode(self, body: bytes, headers: Headers) -> Any:
-        """Returns the payload, upgraded if it has an older version. Raises Undecodable."""
-        version = max(1, h.number(headers, h.VERSION, 1)) if headers else 1
+    def decode(self, item: Item) -> Any:
+        """Returns the payload, upgraded if it has an older version. Raises Undecodable and NeedsNewerCode."""
+        headers = item.headers
         queue = self._queue_of_job(headers) if self._assignment.jobs else self.queue
-        if version > queue.version:
+        if h.VERSION in headers and h.number(headers, h.VERSION, 1) > queue.version:
             raise Undecodable(why_newer(headers, queue.version), FailureKind.NEWER)
         try:
-            return _upgraded(queue, body, version) if version < queue.version else queue.codec.decode(body)
+            return queue.decode(item, self.clock)
         except BadBody as error:
             raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 
@@ -238,16 +235,6 @@ class QueueRunner:
                 return await returned if inspect.isawaitable(returned) else returned
 
         return current_loop.get().call(call_on_loop, self.context) if self._starts_on_loop else self.context.run(call)
-
-
-def _upgraded(queue: Queue[Any], body: bytes, version: int) -> Any:
-    assert queue.upgrade is not None
-    data = parse(body)
-    try:
-        data = queue.upgrade(data, version)
-    except Exception as error:
-        raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
-    return queue.codec.convert(data)
 
 
 def around_start() -> AbstractContextManager[object]:
@@ -325,4 +312,4 @@ def _refuse_what_never_ran(returned: Any) -> None:
         close = getattr(returned, "close", None)
         if close is not None:
             close()
-        raise TypeError(f"the worker returned a {kind}, so it has not run: assign the async function itself")
+        raise TypeError(f"the worker returned a {kind}, so it has not run: use an async decorator for async code")

@@ -129,7 +129,8 @@ async def aqueue_json_publish(
     """Publishes like ``queue_json_publish``, without blocking the event loop.
 
     ``connection`` may also be SQLAlchemy's AsyncSession, async_scoped_session or AsyncConnection, or a connection of
-    asyncpg or of async psycopg. Django has no transactions in async code, so there the event is published at once.
+    asyncpg or of async psycopg. In Django it joins the transaction that the ORM's ``acreate`` would join, such as
+    that of a caller of ``async_to_sync``.
     """
     declared = registry.find_queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
@@ -283,6 +284,8 @@ def headers_of(
     """Returns a new event's headers: the publisher's own, and its version, deadline, urgency, time limits and name.
     Raises PostroomError."""
     fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
+    if queue.marks_calls:
+        fresh[h.CALL] = True
     if urgent:
         if queue.order is not None:
             raise PostroomError(
@@ -420,7 +423,9 @@ async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = Tru
     import asyncio
 
     call, database = partial(act, None), current().database
-    return await asyncio.to_thread(database.for_thread(call) if outbox and database is not None else call)
+    if outbox and database is not None:
+        return await database.call_in_transaction(call)
+    return await asyncio.to_thread(call)
 
 
 def send_messages(

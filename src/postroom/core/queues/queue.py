@@ -21,8 +21,9 @@ from msgspec import Struct
 
 from postroom.base.schedules.schedule_times import UNIT_SECONDS
 from postroom.base.system.annotations import field_names
-from postroom.base.wire.codec import Codec
-from postroom.base.wire.message import MAX_BODY_BYTES, bounded_key
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, Codec, parse
+from postroom.base.wire.message import MAX_BODY_BYTES, Message, bounded_key
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
@@ -81,7 +82,8 @@ class Queue(Generic[P]):
         max_attempts: An event becomes a dead letter after this many failed attempts, including crashes.
         backoff: The longest delay before the first retry, in seconds. It doubles with each retry, up to an hour. The
             actual delay is random, between 0 and this maximum.
-        max_crashes: An event becomes a dead letter after it has killed this many executors.
+        max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
+            counts only towards ``max_attempts``.
         max_bytes: A larger payload is refused by a publish, and buried if another program has published it. The
             default is 1 MiB, and the maximum 16 MiB.
         version: The version of the payload. An event without a version has version 1, and one with a newer version
@@ -149,6 +151,11 @@ class Queue(Generic[P]):
         self.job = ""
         self.shared: Queue[Any] | None = None
         """In the result of ``for_job``: the job's name, and the queue that was declared."""
+        self.adapt: Callable[[Message, Callable[[], float]], bytes] | None = None
+        """For a job or a flow: returns the body to decode, given an event and the clock. The code that has enqueued
+        the event may have had other parameters."""
+        self.marks_calls = False
+        """True in the result of ``for_calls``."""
         self.place = here()
         try:
             self._check()
@@ -191,6 +198,18 @@ class Queue(Generic[P]):
             )
         return body
 
+    def decode(self, event: Message, clock: Callable[[], float]) -> P:
+        """Returns an event's payload, upgraded if it has an older version. Raises BadBody and NeedsNewerCode."""
+        if self.version == 1 or (version := max(1, h.number(event.headers, h.VERSION, 1))) >= self.version:
+            return self.codec.decode(event.body if self.adapt is None else self.adapt(event, clock))
+        assert self.upgrade is not None
+        data = parse(event.body)
+        try:
+            data = self.upgrade(data, version)
+        except Exception as error:
+            raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
+        return self.codec.convert(data)
+
     def for_job(self, job: str, payload: Any, options: Mapping[str, Any]) -> "Queue[Any]":
         """Returns an unregistered copy of this shared queue for one of its jobs, with that job's payload type and
         ``options``, such as its retries and version. Raises DeclarationError."""
@@ -202,6 +221,12 @@ class Queue(Generic[P]):
         for key in filter(None, (self.order, self.counted_by)):
             key.check(payload)
         return own
+
+    def for_calls(self) -> "Queue[Any]":
+        """Returns an unregistered copy whose events get the header ``CALL``."""
+        marking: Queue[Any] = copy.copy(self)
+        marking.marks_calls = True
+        return marking
 
     def check_named_by_job(self) -> None:
         """Raises DeclarationError if the job that is being declared gives only this queue's name, and the ``Queue``

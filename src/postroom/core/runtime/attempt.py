@@ -1,13 +1,17 @@
 """The attempt that is running in the current context."""
 
+import sys
+import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from types import CodeType, FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
 from postroom.base.wire.event import Event
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.steps import StepReport
 
 
@@ -44,6 +48,9 @@ class Attempt(Struct, eq=False):
 
 running: ContextVar[Attempt | None] = ContextVar("postroom_attempt", default=None)
 
+queues_by_code: WeakKeyDictionary[CodeType, str] = WeakKeyDictionary()
+"""The queue of each job's function, by which ``current_event`` recognises a direct call."""
+
 
 def current_attempt() -> Attempt:
     """Returns the running attempt. Raises LookupError outside a worker."""
@@ -57,14 +64,26 @@ def current_event() -> Event:
     """Returns the ``Event`` that this thread or task is consuming. Each event begins with a fresh context
     (``ContextVar``).
 
+    A job that is called directly, as in a unit test, gets an event that is in no queue. Its progress goes nowhere.
+
     Raises:
         LookupError: No event is running here, or a batch of several is, which ``current_events`` returns.
     """
     attempt = running.get()
-    events = () if attempt is None else attempt.events
-    if len(events) != 1:
-        raise LookupError(f"{len(events)} events are in hand here; current_event() is for one at a time")
-    return events[0]
+    if attempt is None:
+        return _event_of_direct_call()
+    if len(attempt.events) != 1:
+        raise LookupError(f"{len(attempt.events)} events are in hand here; current_event() is for one at a time")
+    return attempt.events[0]
+
+
+def _event_of_direct_call() -> Event:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if (queue := queues_by_code.get(frame.f_code)) is not None:
+            return Event(new_id(), queue, 1, {}, time.time(), None)
+        frame = frame.f_back
+    raise LookupError("no job or worker is running here: call current_event() inside one")
 
 
 def current_events() -> tuple[Event, ...]:

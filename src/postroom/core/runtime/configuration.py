@@ -8,6 +8,7 @@ uses the broker of its parent, or refuses to use any, unless it has been given s
 import copy
 import itertools
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -33,6 +34,12 @@ from .database import ApplicationDatabase
 MAX_REPLACED: Final = 8
 _versions = itertools.count()
 
+_VARIABLES: Final = [f"POSTROOM_{name.upper()}" for name in SETTINGS if name != "programs"]
+_OTHER_VARIABLES: Final = re.compile(
+    r"POSTROOM_(MANAGE|PARENT|PYTHONPATH_BEFORE|WITHOUT_PROJECT|WORKER_NUM|TEST_.*)"  # Postroom sets these itself.
+    r"|POSTROOM_(.*_)?(SERVICE_HOST|SERVICE_PORT.*|PORT|PORT_\d.*)"  # Kubernetes describes its services in these.
+)
+
 
 class Configuration:
     """The sources of the settings, and the application's ``database``, which the setting ``broker`` may name.
@@ -48,6 +55,7 @@ class Configuration:
         self._base_dir: str | None = None
         self._flags: dict[str, object] = {}
         self._folder: str | None = None
+        self._has_warned = False
         self._replaced: tuple[tuple[str, str], ...] = ()
 
     def use(
@@ -104,6 +112,16 @@ class Configuration:
                 raise SettingsError(followed.refusal(location))
         elif self._base_dir is None and self.app() is None and self._given("broker")[0] is None:
             self._check_django_settings()
+
+    def warn_of_unknown_variables(self) -> None:
+        """Logs ``unknown_variables`` once, unless a parent process has been able to."""
+        if self._has_warned or parent.inherited() is not None:
+            return
+        self._has_warned = True
+        for sentence in unknown_variables():
+            import logging
+
+            logging.getLogger("postroom").warning("%s", sentence)
 
     def flags(self) -> dict[str, str]:
         """Returns the settings from flags, for a child process."""
@@ -358,6 +376,22 @@ class Configuration:
             yield unquoted(os.environ.get("POSTROOM_CELERY", "")).partition(":")[0], "environment (POSTROOM_CELERY)"
         for variable in RELEASE_VARIABLES if name == "release" else ():
             yield os.environ.get(variable), f"environment ({variable})"
+
+
+def unknown_variables() -> list[str]:
+    """Returns a sentence for each environment variable that looks like one of Postroom's, and has no effect."""
+    names = [name for name in os.environ if name.startswith("POSTROOM_") and name not in _VARIABLES]
+    return [_without_effect(name) for name in sorted(names) if not _OTHER_VARIABLES.fullmatch(name)]
+
+
+def _without_effect(variable: str) -> str:
+    from postroom.base.text.guesses import VARIABLES  # for mistakes only
+
+    if variable in VARIABLES:
+        return f"the environment variable {variable} has no effect: write {VARIABLES[variable]}"
+    known = [name.removeprefix("POSTROOM_") for name in _VARIABLES]
+    hint = did_you_mean(variable.removeprefix("POSTROOM_"), known)
+    return f"the environment variable {variable} has no effect, because there is no such setting{hint}"
 
 
 def _cleaned(name: str, value: object) -> object:

@@ -90,6 +90,9 @@ class ApplicationDatabase(Protocol):
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         """Returns a function that calls ``act`` on any thread as part of the calling task's transaction."""
 
+    def call_in_transaction(self, act: Callable[[], T]) -> Awaitable[T]:
+        """Calls a blocking function on another thread, as part of the calling task's transaction."""
+
     def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Returns a coroutine that awaits ``start()`` in any task as part of the caller's transaction."""
 

@@ -87,6 +87,9 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """The broker records each start. An event that may have started, and has no outcome, always gets the header
     ``CRASHES``, so that its worker can decide whether to run it again. It is never quarantined. An event that
     is cancelled or buried, and not by its worker's own ``Drop`` or ``Bury``, is passed to ``record_ending`` first."""
+    handles_last_crash: bool = False
+    """An event that a crash would bury is delivered once more, with the header ``EXHAUSTED``, so that its worker can
+    handle the failure. It is buried if that delivery crashes too."""
     start_intervals: dict[str, float] = {}
     """The seconds between two starts in one consumer, by the events' name."""
     sets_time_limits: bool = False

@@ -128,6 +128,7 @@ class Runtime:
             )
         settings = self.configuration.settings()
         self.configuration.check_broker()
+        self.configuration.warn_of_unknown_variables()
         created = new_broker(settings.broker, settings.secrets, settings.management)
         for extension in self.extensions.select(Extension.on_connect):
             extension.on_connect(settings, created)

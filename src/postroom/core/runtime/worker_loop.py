@@ -131,6 +131,33 @@ class WorkerLoop:
             self._thread.join()
 
 
+def await_on_loop(awaitable: Awaitable[T]) -> T:
+    """Awaits something on the workers' loop, from a synchronous worker. If the wait is interrupted, as by a time
+    limit, the task is cancelled first."""
+    import asyncio
+
+    loop = current_loop.get()
+    tasks: list[asyncio.Task[Any] | None] = []
+
+    async def run() -> T:
+        tasks.append(asyncio.current_task())
+        return await awaitable
+
+    def cancel() -> None:
+        if not tasks:  # The task is about to start.
+            loop.loop.call_soon(cancel)
+        elif tasks[0] is not None:
+            tasks[0].cancel()
+
+    future = loop.begin(run)
+    try:
+        return loop.result(future)
+    finally:
+        if not future.done():
+            loop.loop.call_soon_threadsafe(cancel)
+            loop.wait(future)
+
+
 class OnLoop(Generic[T]):
     """Lets synchronous code use an async context manager. One task creates, enters and exits it, as cancel scopes
     and context variables require. It sees the exceptions of the block, but cannot suppress them.

@@ -5,6 +5,7 @@ checkpoints from the table ``results``. To wait, the function is unwound and the
 with the same id, a *wake-up*, resumes the flow.
 
 ``machine`` decides which event may run a flow, and ``store`` carries out its decisions. ``execution`` is one replay
-of the function, and ``run`` is its public face. ``history`` matches calls to checkpoints. ``steps`` runs the steps
-that are separate events, and ``signals`` delivers notifications, timeouts and cancellations.
+of the function, and ``run`` is its public face. ``history`` matches calls to checkpoints. ``steps`` publishes the
+steps that are separate events, ``step_worker`` runs them, and ``signals`` delivers notifications, timeouts and
+cancellations.
 """

@@ -57,6 +57,11 @@ def idempotency_key() -> str:
     return attempt.messages[0].id
 
 
+def is_inside_step() -> bool:
+    """Returns whether the caller is part of a step's function."""
+    return _key.get() is not None
+
+
 @contextmanager
 def idempotent(key: Callable[[], str]) -> Iterator[None]:
     """Makes ``idempotency_key`` return ``key()`` while a step's function runs, and enters the database's
@@ -108,6 +113,25 @@ async def call_in_thread(act: Callable[[], T]) -> T:
             raise
     # asyncio has replaced the exception by a copy, which has no traceback and which ``Execution`` does not recognise.
     raise timeouts[0]
+
+
+async def call_step_in_thread(attempt: Attempt, act: Callable[[], T]) -> T:
+    """Calls a plain step like ``call_in_thread``. A thread cannot be interrupted, so if the event is cancelled, this
+    waits for the step's end. Otherwise the compensation could overtake it."""
+    import asyncio
+
+    is_running = new_lock()
+
+    def call() -> T:
+        with is_running:
+            return act()
+
+    try:
+        return await call_in_thread(call)
+    except asyncio.CancelledError:
+        while isinstance(attempt.interruption(), EventCancelled) and is_running.locked():
+            await asyncio.sleep(POLL_INTERVAL)
+        raise
 
 
 async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:

@@ -1,7 +1,7 @@
 """What is declared about a flow, and about one of its steps."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from msgspec import Struct
@@ -10,11 +10,17 @@ from postroom.base.policy.retry_rule import RetryRule
 from postroom.errors import DeclarationError
 from postroom.extend import Queue
 
-_NAME: Final = re.compile(r"[\w<][\w.<>-]{0,99}")
+from .arguments import FlowArguments
+
+MAX_NAME_LENGTH: Final = 200
+
+# The other characters have a meaning in the names of checkpoints, and in the header that names a step.
+_NAME: Final = re.compile(r"[\w<][^\s#@]*")
 
 
 class Definition(Struct, frozen=True):
-    """A declared flow. ``steps`` is the queue of its parallel steps. The other fields are options of ``@flow``."""
+    """A declared flow. ``steps`` is the queue of its parallel steps. The fields up to ``timeout`` are options of
+    ``@flow``."""
 
     queue: Queue[Any]
     steps: Queue[Any]
@@ -23,6 +29,8 @@ class Definition(Struct, frozen=True):
     keep_results: float
     timeout: float | None
     is_async: bool
+    function: Callable[..., Any]
+    arguments: FlowArguments
 
 
 class StepOptions(Struct, frozen=True):
@@ -33,9 +41,18 @@ class StepOptions(Struct, frozen=True):
     timeout: float | None = None
 
     def __post_init__(self) -> None:
-        if self.name is not None and not (isinstance(self.name, str) and _NAME.fullmatch(self.name)):
-            raise DeclarationError(f"a step's name has up to 100 letters, digits, dots and dashes, not {self.name!r}")
+        if self.name is not None and not _is_name(self.name):
+            raise DeclarationError(
+                f"a step's name has up to {MAX_NAME_LENGTH} characters, begins with a letter or a digit, and has no "
+                f"space, # or @, unlike {self.name!r:.220}"
+            )
         if self.max_attempts is not None and not (isinstance(self.max_attempts, int) and self.max_attempts >= 1):
             raise DeclarationError(f"a step's max_attempts is a whole number from 1, not {self.max_attempts!r}")
         if self.timeout is not None and not (isinstance(self.timeout, int | float) and self.timeout > 0):
             raise DeclarationError(f"a step's timeout is a positive number of seconds, not {self.timeout!r}")
+
+
+def _is_name(name: object) -> bool:
+    return (
+        isinstance(name, str) and len(name) <= MAX_NAME_LENGTH and name.isprintable() and bool(_NAME.fullmatch(name))
+    )

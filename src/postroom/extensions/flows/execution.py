@@ -1,5 +1,6 @@
 """One replay of a flow's function: each operation returns its checkpoint, or takes place and stores one."""
 
+import logging
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,26 +18,32 @@ from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
-from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.steps import StepFailure
+from postroom.base.wire.values import ValueType
 from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extend import Attempt, current, new_message
+from postroom.extensions.results.outcomes import declared_result_type
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 
+from . import lost_result
+from .calling import is_inside_step
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure
 from .failure import Failure, failure_of, is_last
 from .fingerprint import Source, details_in, source_in
 from .functions import name_of, result_type
+from .history import NeedsLookahead
 from .journal import Journal, LeaveFunction
 from .record import WAIT, Suspension, Taken, taken_in
+from .running_steps import wait_for_items
 from .signals import check_name
 from .step_call import StepCall
 from .step_key import StepKey, reported_name
-from .steps import Items, publish
+from .steps import Items, call_of_job, job_in, publish
 from .store import PRECISION, timer_id
-from .values import ValueType, encoded
+
+log = logging.getLogger("postroom")
 
 Pause = float | timedelta | datetime
 
@@ -82,7 +89,7 @@ class Execution:
         self.reports_progress = False
         """Whether the application has reported progress, which the names of steps must not overwrite."""
         self.task: object = None
-        """The task of an async flow."""
+        """The task in which an async flow has begun."""
         self.function_call: object = None
         """The coroutine of an async flow's function."""
         self.is_under_timeout = False
@@ -95,6 +102,7 @@ class Execution:
         self._patches: dict[str, bool] = {}
         self._leave: LeaveFunction | None = None
         self._is_inside = False
+        self._has_returned = False
         self._outcome: BaseException | None = None
         """The exception that the latest operation has raised on purpose."""
         self._latest_operation = ""
@@ -112,8 +120,15 @@ class Execution:
     def __enter__(self) -> None:
         if self._leave is not None:
             raise self._leave
-        if self._is_inside:
+        if self._has_returned:
+            raise PostroomError(f"a task has used `run` after the end of {self._flow}: await the task in the flow")
+        if self._is_inside and is_inside_step():
             self.refuse("has used `run` inside a step. Call the helper directly, not as a step, and pass it `run`")
+        if self._is_inside:
+            self.refuse(
+                "has used `run` while another of its steps was running, as asyncio.gather does, and such a flow "
+                "cannot be replayed. To run steps at the same time, use run.all or run.each"
+            )
         if self._open_transactions() > self._outside:
             self.refuse(
                 "has called a step inside atomic(). When it waits or fails, that is rolled back, and the step would "
@@ -138,6 +153,23 @@ class Execution:
     def has_left(self) -> bool:
         """Whether the function is being unwound."""
         return self._leave is not None
+
+    @property
+    def needs_lookahead(self) -> bool:
+        """Whether the function was unwound at a new step that may replace a finished one."""
+        return self._leave is not None and isinstance(self._leave.error, NeedsLookahead)
+
+    def check_not_left(self) -> None:
+        """Raises LeaveFunction if another task has unwound the function meanwhile."""
+        if self._leave is not None:
+            raise self._leave
+
+    def on_return(self, error: BaseException | None) -> None:
+        """Notes that the function has returned, or has raised ``error``. No operation may follow."""
+        self._has_returned = True
+        if self._is_inside and error is None:
+            with suppress(LeaveFunction):
+                self.refuse("has returned while one of its steps was running in another task: await that task")
 
     def refuse(self, what: str) -> NoReturn:
         self._leave = self._leave or LeaveFunction(DeclarationError(f"{self._flow} {what}"))
@@ -187,6 +219,20 @@ class Execution:
 
     # A step in this event
 
+    def runs_in_place(self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions) -> bool:
+        """Returns whether a step runs in the flow's own event. A job with options runs in its queue instead. A step
+        that has begun stays where it is, even if a deploy has changed the job's options."""
+        job = job_in(function)
+        if job is None:
+            return True
+        if not self._history.is_replaying:
+            return not job.has_own_queue
+        if self._history.has_checkpoint(_call_in_place(function, args, kwargs, options)):
+            return True
+        return not job.has_own_queue and not self._history.has_checkpoint(
+            call_of_job(function, args, kwargs, options)
+        )
+
     def find_step(
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions, once: bool
     ) -> Step:
@@ -194,10 +240,7 @@ class Execution:
         advances the replay, and does no I/O."""
         check_step(function, self.definition.is_async, once)
         self.journal.has_transactions |= once
-        inner, arguments = function, (args, kwargs)
-        if isinstance(function, partial):
-            inner, arguments = function.func, ((*function.args, *args), function.keywords | kwargs)
-        call = StepCall(name_of(function), options.name, [inner], arguments, lambda: (args, kwargs))
+        call = _call_in_place(function, args, kwargs, options)
         name, row = self._history.next_step(call)
         while row is not None and row.state == StepState.CANCELLED and not self.is_cancelled:
             name, row = self._history.next_step(call)  # since a deploy, the cancellation is raised elsewhere
@@ -207,9 +250,22 @@ class Execution:
             step.row, step.source, step.key, step.has_begun = None, source_in(row.source), row.body.decode(), True
         return step
 
+    def why_to_pause(self) -> str:
+        """Returns why the next step is to run in a new delivery, or an empty string."""
+        if self._attempt.is_stopping():
+            return "the consumer stops, and the flow continues with its next step"
+        if self._attempt.checkpointed and not _PAST_FAILURES.isdisjoint(self.journal.event.headers):
+            return "the flow continues with its next step"  # It then has all attempts and crashes for itself.
+        return ""
+
+    def pause(self, step: Step, reason: str) -> NoReturn:
+        """Raises Retry, which leaves the flow before this step."""
+        self.journal.note_upcoming(step.name)
+        raise Retry(reason, after=0)
+
     def start(self, step: Step) -> None:
         """Gives a step without a checkpoint its idempotency key, starts its time limit, and reports it as progress.
-        Raises EventCancelled in a cancelled flow, and Retry if the step is to run in a new delivery.
+        Raises EventCancelled in a cancelled flow.
 
         It does no I/O unless the step runs ``once`` or the flow is cancelled."""
         if step.source is None:
@@ -221,11 +277,6 @@ class Execution:
             # The checkpoint keeps the name from being given to a later step, which would then be cancelled too.
             self.journal.checkpoint(step.name, StepState.CANCELLED, step.source.text(), b"null")
             self._check_cancelled(step.name)
-        if self._attempt.is_stopping():
-            raise Retry("the consumer stops, and the flow continues with its next step", after=0)
-        if self._attempt.checkpointed and not _PAST_FAILURES.isdisjoint(self.journal.event.headers):
-            # The retry has no past failures, so this step gets all attempts and crashes for itself.
-            raise Retry("the flow continues with its next step", after=0)
         self._report.step = step.reported_name
         self._attempt.restart_time_limit(step.options.timeout)
         if not self.reports_progress:
@@ -270,12 +321,8 @@ class Execution:
                     self.journal.release_key(step.key)
 
     def encode(self, step: Step, value: Any) -> Encoded:
-        """Returns a step's result as JSON, with its shape. Raises DeclarationError, which fails the flow at once, if
-        the result is not JSON of the annotated type or is too large."""
-        try:
-            return step.type.encode(value, self.definition.queue.max_bytes)
-        except WrongReply as error:
-            raise DeclarationError(f"step {step.name!r} of {self._flow}: {error}") from error
+        """Returns a step's result as JSON, with its shape."""
+        return lost_result.store(step.name, step.type, value, self.definition.queue.max_bytes)
 
     def run_once(self, step: Step, act: Callable[[], Any]) -> Encoded:
         using, is_old = self.definition.using, not self.journal.record.instance
@@ -311,6 +358,7 @@ class Execution:
         if self._leave is not None:
             raise self._leave
         self._keep_key_if_used(step, error)
+        self.journal.note_upcoming(step.name)
         attempt, queue = self._attempt.events[0].attempt, self.definition.queue
         if isinstance(error, DeclarationError):
             raise error
@@ -343,7 +391,7 @@ class Execution:
 
     def _decoded(self, row: Row, decode: Callable[[bytes, str], Any], shape: str) -> Any:
         try:
-            return decode(row.body, shape)
+            return lost_result.load(row.step, decode, row.body, shape)
         except BadBody as error:
             raise DeclarationError(
                 f"the stored result of step {row.step!r} of {self._flow} does not fit its annotation: {error}. "
@@ -352,30 +400,34 @@ class Execution:
 
     # Steps in events of their own
 
-    def parallel(self, items: Items, options: StepOptions, return_exceptions: bool) -> list[Any]:
+    def parallel(self, items: Items, return_exceptions: bool) -> list[Any]:
         """Returns the results of a parallel step. While some are missing, it publishes the items' events once, and
         suspends the flow. A failed item raises StepFailed, which with ``return_exceptions`` is returned in its
         place."""
-        journal, count = self.journal, len(items.payloads)
-        call = StepCall(
-            items.base, options.name, items.functions, items.arguments, lambda: items.payloads, items.identity
-        )
-        if not count:
+        if not items.payloads:
             return []
+        self.journal.has_transactions |= items.has_transactions
+        call = items.step_call()
         name, row = self._history.next_step(call)
+        return self._collect(items, call, name, row, return_exceptions)
+
+    def _collect(
+        self, items: Items, call: StepCall, name: str, row: Row | None, return_exceptions: bool
+    ) -> list[Any]:
+        journal, count = self.journal, len(items.payloads)
         self._latest_operation = name
         events = None
         if row is None:
             self._refuse_under_timeout(name)
             events = items.events(self._attempt)  # a payload that does not fit is refused before anything is stored
-            source = call.source(new_id(), items.queue.name if items.are_flows else "", items.calls)
+            source = items.source(call, new_id())
             row = journal.checkpoint(name, StepState.RESERVED, source.text(), msgspec.json.encode(count))
         missing = [item for item in range(1, count + 1) if (name, item) not in self._history.rows]
         if (missing and self._cancels_next_step) or (self.is_cancelled and name == journal.record.cancelled_at):
             # This is recorded first, because a replay would take the cancelled children for ordinary failures.
             if name != journal.record.cancelled_at:
                 journal.cancel_at(name)
-            journal.store.abandon(journal.id, name)
+            self._await_running_steps(items, name)
             self._check_cancelled(name)
         if missing:
             if row.state == StepState.FAILED:
@@ -394,6 +446,14 @@ class Execution:
             _failure(row) if row.state == StepState.FAILED else self._decoded(row, decode, _shape_of_item(row))
             for row, decode in zip(rows, items.decoders, strict=True)
         ]
+
+    def _await_running_steps(self, items: Items, name: str) -> None:
+        """Gives up the parallel step at which the flow is cancelled. Raises Retry while any of its items runs, unless
+        the compensation has begun."""
+        store = self.journal.store
+        store.abandon(self.journal.id, name)
+        if not self._history.is_replaying:
+            wait_for_items(store, self.journal.id, name, items.queue_names)
 
     # Waiting
 
@@ -500,11 +560,13 @@ class Execution:
                 self.journal.note_later(name)
         return self._patches[patch]
 
-    def restart(self, payload: Any) -> NoReturn:
-        queue, event = self.definition.queue, self.journal.record.event
+    def restart(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
+        queue, arguments, event = self.definition.queue, self.definition.arguments, self.journal.record.event
         assert event is not None
-        fresh = new_message(queue, payload, event.id)
-        headers = {name: value for name, value in event.headers.items() if name != h.VERSION} | fresh.headers
+        payload = arguments.of_restart(args, kwargs)
+        fresh = new_message(queue.for_calls() if arguments.by_name else queue, payload, event.id)
+        headers = {name: value for name, value in event.headers.items() if name not in (h.VERSION, h.CALL)}
+        headers |= fresh.headers
         self.journal.restart(Message(event.id, fresh.body, headers, event.published), self._taken)
 
     # The end
@@ -523,12 +585,15 @@ class Execution:
                     self._report.caught.remove(self._caught[failed.step])
                 self._prepare_requeue(error, failed)
             raise error
-        try:
-            body = None if self._cancellation is not None else encoded(returned, self.definition.queue.max_bytes)
-        except WrongReply as wrong:
-            raise DeclarationError(f"{self._flow}: {wrong}") from wrong
+        result = None
+        if self._cancellation is None:
+            declared_type = declared_result_type(self.definition.function)
+            result = lost_result.stored_value(declared_type, returned, self.definition.queue.max_bytes)
+            if result.problem:
+                text = "%s %s is done, but its result was not kept: %s"
+                log.error(text, self.definition.queue.name, self.journal.id, result.problem)
         # A timer of release 0.2 looks like a start, so the flow must not be forgotten before it has arrived.
-        self.journal.end(body, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
+        self.journal.end(result, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
 
     def _prepare_requeue(self, error: BaseException, failed: StepFailed) -> None:
         """Deletes the failure of the step whose StepFailed buries the flow, so that a requeue runs the step again. If
@@ -545,6 +610,13 @@ class Execution:
                 "\nThe flow has gone on after this failure, so a requeue does not run the step again. "
                 "Use rewind_flow for that."
             )
+
+
+def _call_in_place(function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions) -> StepCall:
+    inner, arguments = function, (args, kwargs)
+    if isinstance(function, partial):
+        inner, arguments = function.func, ((*function.args, *args), function.keywords | kwargs)
+    return StepCall(name_of(function), options.name, [inner], arguments, lambda: (args, kwargs))
 
 
 def _failure(row: Row) -> StepFailed:

@@ -26,8 +26,9 @@ from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import off_the_loop
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from . import cancelling, erasing, steps
-from .failure import Failure
+from . import cancelling, erasing, step_worker
+from .failure import Failure, failure_of_burial
+from .lost_result import checkpoint_of
 from .machine import Action, Buried, Dropped, token_of
 from .signals import has_flow
 from .step_key import step_key_in
@@ -45,8 +46,9 @@ class Flows(Extension):
             database.inbox(queue, using)
 
     def policy(self, queue: str) -> QueuePolicy | None:
-        """Returns the policy of a queue of parallel steps, whose worker converts the arguments itself."""
-        return None if has_flow(queue) else QueuePolicy(decodes_on_loop=True)
+        """Returns the policy of a flow's queue, whose worker turns a step's last crash into StepFailed, or that of a
+        queue of parallel steps, whose worker converts the arguments itself."""
+        return QueuePolicy(handles_last_crash=True) if has_flow(queue) else QueuePolicy(decodes_on_loop=True)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Returns the handler unchanged. Raises PostroomError if there is no table for checkpoints, so that no flow
@@ -72,16 +74,16 @@ class Flows(Extension):
             raise Drop(f"flow {key.flow} of {key.queue} has the result of this step, or no longer waits for it")
 
     async def admit_async(self, queue: str, message: Message) -> None:
-        if h.STEP not in message.headers or not await steps.is_surely_awaited(message):
+        if h.STEP not in message.headers or not await step_worker.is_surely_awaited(message):
             await super().admit_async(queue, message)
 
     def on_result(self, attempt: Attempt, result: Any) -> None:
         (message,) = attempt.messages
         if h.STEP in message.headers:
-            steps.store_result(attempt, result, find_queue(attempt.queue).max_bytes)
+            step_worker.store_result(attempt, result, find_queue(attempt.queue).max_bytes)
 
     async def on_result_async(self, attempt: Attempt, result: Any) -> None:
-        if not await steps.try_store_result(attempt, result):
+        if not await step_worker.try_store_result(attempt, result):
             await super().on_result_async(attempt, result)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
@@ -95,9 +97,7 @@ class Flows(Extension):
 
     def on_buried(self, queue: str, message: Message) -> None:
         """Marks a buried flow as dead, and fails the step of a buried step's event. A child flow needs both."""
-        reason = h.text(message.headers, h.REASON)
-        error, _, text = (h.text(message.headers, h.LAST_ERROR) or reason).partition(": ")
-        _discard(queue, Buried(message, reason), Failure(error, text, h.text(message.headers, h.TRACEBACK)))
+        _discard(queue, Buried(message, h.text(message.headers, h.REASON)), failure_of_burial(message.headers))
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
         return cancelling.cancel_event(request, proceed)
@@ -151,6 +151,6 @@ def _discard(
         return
     parent = FlowStore(key.queue, epoch=event.epoch)
     if stored is not None and stored.state is FlowState.DONE:
-        parent.store_item(key, StepState.DONE, "", stored.result)
+        parent.store_item(key, StepState.DONE, *checkpoint_of(stored.result_for_parent))
     else:
         parent.fail_item(key, failure)

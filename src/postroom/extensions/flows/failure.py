@@ -7,7 +7,7 @@ import msgspec
 
 from postroom.base import exception_text
 from postroom.base.policy.retry_rule import RetryRule, rule_for
-from postroom.base.signals import Bury, Signal, TimeLimitReached
+from postroom.base.signals import Bury, Retry, Signal, TimeLimitReached
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import StepFailed
@@ -36,6 +36,12 @@ class Failure(msgspec.Struct, frozen=True):
         return failed
 
 
+class Abandoned(Failure, frozen=True):
+    """The checkpoint of a parallel step that was given up at the time ``at``, in seconds since the epoch."""
+
+    at: float = 0.0
+
+
 CANCELLED: Final = Failure("EventCancelled", "the flow was cancelled")
 
 
@@ -60,7 +66,23 @@ def is_last(
 
 
 def check_attempts(headers: Headers, own: int | None) -> None:
-    """Raises Bury if a crash has ended the last of a step's ``own`` attempts. The consumer retries the event all the
-    same, because it knows only the queue's limits."""
-    if own and h.has_just_crashed(headers) and h.number(headers, h.ATTEMPTS) >= own:
-        raise Bury(h.text(headers, h.LAST_ERROR))
+    """Raises Bury if the step's last attempt has killed its executor, which could not record the failure. The
+    consumer knows only the queue's limits, so it retries a step that has used up its ``own`` attempts."""
+    if not h.has_just_crashed(headers):
+        return
+    exhausted = h.text(headers, h.EXHAUSTED)
+    has_own_attempts_left = own is not None and h.number(headers, h.ATTEMPTS) < own
+    if exhausted == "max_attempts" and has_own_attempts_left:
+        raise Retry("the step has more attempts than its flow", after=0)
+    if exhausted or (own is not None and not has_own_attempts_left):
+        error = h.text(headers, h.LAST_ERROR)
+        raise Bury(error) from (TimeLimitReached(error) if h.has_just_timed_out(headers) else None)
+
+
+def failure_of_burial(headers: Headers) -> Failure:
+    """Returns the failure of a step whose event has become a dead letter with these headers."""
+    last_error = h.text(headers, h.LAST_ERROR) or h.text(headers, h.REASON)
+    if h.has_just_timed_out(headers):
+        return Failure(TimeLimitReached.__name__, last_error)
+    error, _, text = last_error.partition(": ")
+    return Failure(error, text, h.text(headers, h.TRACEBACK))

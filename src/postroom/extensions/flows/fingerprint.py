@@ -5,14 +5,14 @@ shape of the result, and ``Details``. Release 0.2 wrote only the first line, wit
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from postroom.base.wire.codec import is_pydantic
+from postroom.base.wire.codec import fields_of, is_pydantic
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 OPAQUE: Final = "?"
@@ -24,7 +24,7 @@ class Details(Struct, frozen=True, omit_defaults=True):
     function, even if the step has a name of its own, and empty for a parallel step. ``names`` are the bare names of
     the functions that the step calls. ``findable``: the function could be found at its location. For a parallel step,
     ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow. ``calls`` names the
-    functions of the first items of ``Run.all``."""
+    functions of the first items of ``Run.all``, and ``children_by_item`` has the queues of those that are flows."""
 
     fields: dict[str, str] = {}
     function: str = ""
@@ -33,6 +33,15 @@ class Details(Struct, frozen=True, omit_defaults=True):
     seed: str = ""
     children: str = ""
     calls: list[str] = []
+    children_by_item: dict[int, str] = {}
+
+    @property
+    def child_queues(self) -> set[str]:
+        return {self.children, *self.children_by_item.values()} - {""}
+
+    def child_queue(self, item: int) -> str:
+        """Returns the queue of the flow that is this item, or an empty string if it is no flow."""
+        return self.children or self.children_by_item.get(item, "")
 
 
 class Source(Struct, frozen=True):
@@ -147,16 +156,3 @@ def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]") -> Non
         here.append(digest_of(value))
         if _encode(value).startswith(b"[") and not is_pydantic(type(value)):
             parts[OPAQUE] = []
-
-
-def fields_of(value: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass, a struct, a model or a named tuple, and nothing for other values."""
-    kind = type(value)
-    names: Iterable[str]
-    if is_pydantic(kind):
-        names = sorted(value.model_fields_set)  # a default may be the time, or random
-    else:
-        declared = ("__struct_fields__", "__dataclass_fields__", *(["_fields"] if isinstance(value, tuple) else []))
-        names = next((getattr(kind, each) for each in declared if hasattr(kind, each)), ())
-        names = names or [each.name for each in getattr(kind, "__attrs_attrs__", ())]
-    return {name: getattr(value, name, None) for name in names}

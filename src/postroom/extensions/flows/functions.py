@@ -15,10 +15,10 @@ import msgspec
 
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
+from postroom.base.wire.reply import encoded
+from postroom.base.wire.values import ANY, UncheckedType, ValueType, restored
 from postroom.errors import DeclarationError, PostroomError
-from postroom.extend import is_own_package
-
-from .values import ANY, UncheckedType, ValueType, encoded, restored
+from postroom.extend import current, is_own_package
 
 LAMBDA: Final = "<lambda>"
 _MISSING: Final = object()
@@ -56,8 +56,13 @@ def identity_of(function: Callable[..., Any]) -> str:
 def names_in(function: Callable[..., Any]) -> set[str]:
     """Returns the bare name of a function, or for a lambda the names of all that it may call."""
     if isinstance(function, FunctionType) and function.__name__ == LAMBDA:
-        return {name for code in _nested(function.__code__) for name in code.co_names + code.co_freevars}
+        return mentioned_in(function)
     return {name_of(function).rpartition(".")[2]}
+
+
+def mentioned_in(function: FunctionType) -> set[str]:
+    """Returns the global names, attributes and free variables that a function's code refers to."""
+    return {name for code in _nested(function.__code__) for name in code.co_names + code.co_freevars}
 
 
 @lru_cache(1000)
@@ -94,7 +99,19 @@ def exists(location: str) -> bool:
 def reference(function: Callable[..., Any]) -> str:
     """Returns the path by which other processes can import the function. Empty if it has none, as for a lambda."""
     path = location_of(function)
-    return path if _found(path) is function else ""
+    if _found(path) is function:
+        return path
+    return _place_of_mock(function) if current().test_relay is not None else ""
+
+
+def _place_of_mock(mock: object) -> str:
+    """Returns the path of the application's function that a test has replaced by this object, or an empty string."""
+    for name, module in sys.modules.copy().items():
+        if is_own_package(name.partition(".")[0]):
+            for attribute, value in getattr(module, "__dict__", {}).copy().items():
+                if value is mock:
+                    return f"{name}:{attribute}"
+    return ""
 
 
 def function_at(path: str) -> Callable[..., Any]:

@@ -2,7 +2,9 @@
 
 A checkpoint is named after its operation and numbered: ``charge``, ``charge#2``, and after the fifth restart
 ``charge@5``. Sleeps and waits are matched by that name. A step is matched by its function and its arguments, so a
-deploy can add a step anywhere. Where a change could make a finished step run again, the replay is refused.
+deploy can add a step anywhere. Where a change could make a finished step run again, the replay is refused. To
+tell a step that was added from one that replaces a finished step, ``lookahead`` finds out which checkpoints the code
+still uses.
 
 The times of the checkpoints put them in the order of the function. So a step that a deploy has inserted gets a time
 just after that of the checkpoint before it.
@@ -23,7 +25,7 @@ from postroom.extensions.results.states import StepState
 
 from .fingerprint import details_in, source_in
 from .functions import exists
-from .record import BEGUN, NOTIFIED, WAIT, begun_in, taken_in
+from .record import BEGUN, NOTIFIED, UPCOMING, WAIT, begun_in, taken_in
 from .step_call import Likeness, StepCall
 
 ONCE: Final = "!"
@@ -36,11 +38,22 @@ INSERTED_SPACING: Final = 0.00002
 _USE_PATCHED: Final = "Undo the change, or put it under run.patched, and requeue this flow"
 
 
+class NeedsLookahead(Exception):
+    """A new step comes where an earlier run has finished another, and ``History.still_called`` is not known yet."""
+
+
 class History:
     """The rows of one turn of a flow. ``label`` names the flow in errors."""
 
     def __init__(self, label: str, rows: Sequence[Row], turn: int, instance: str) -> None:
         self._label = label
+        self._turn = turn
+        self._instance = instance
+        self._other_rows: list[Row] = []
+        self.still_called: set[str] | None = None
+        """The checkpoints that the current code reaches, once a lookahead has found them."""
+        self.upcoming: dict[str, float] = {}
+        """When an earlier run was about to run a step, by the step's name."""
         self._suffix = f"@{turn}" if turn else ""
         self.rows: dict[tuple[str, int], Row] = {}
         self.notifications: defaultdict[str, list[Row]] = defaultdict(list)
@@ -61,8 +74,12 @@ class History:
         names = {row.step for row in rows}
         begun = {each.step: each for row in rows if (each := begun_in(row, instance)) and each.step not in names}
         for row in sorted([*rows, *begun.values()], key=lambda row: (row.item, row.at)):
+            if row.step.startswith((NOTIFIED, ONCE)) or not row.step.endswith(self._suffix):
+                self._other_rows.append(row)
             if row.step.startswith(NOTIFIED):
                 self.notifications[row.step.removeprefix(NOTIFIED)].append(row)
+            elif row.step.startswith(UPCOMING):
+                self.upcoming[row.step.removeprefix(UPCOMING)] = row.at
             elif row.step.startswith(ONCE):
                 continue
             elif not row.step.endswith(self._suffix):
@@ -74,6 +91,18 @@ class History:
                 self._unvisited[row.step] = row
                 if row.source:
                     self._unvisited_steps[self._parse(row.step)[0]][row.step] = row
+
+    def from_the_top(self, kind: "type[History] | None" = None) -> "History":
+        """Returns the history for another replay of the function, with the checkpoints that this one has stored."""
+        checkpoints = [row for row in self.rows.values() if row.state != StepState.BEGUN]
+        history = (kind or History)(self._label, self._other_rows + checkpoints, self._turn, self._instance)
+        history.keys |= self.keys
+        return history
+
+    @property
+    def unvisited_steps(self) -> list[Row]:
+        """The checkpoints of the steps that this run has not called."""
+        return [row for row in self._unvisited.values() if row.source]
 
     @property
     def is_replaying(self) -> bool:
@@ -157,8 +186,13 @@ class History:
 
     # Steps
 
+    def has_checkpoint(self, call: StepCall) -> bool:
+        """Returns whether ``next_step`` would certainly find a checkpoint for this call. It changes nothing."""
+        namesakes = self._unvisited_steps.get(call.base, {}).values()
+        return any(call.compare(row.source) in (Likeness.SAME, Likeness.MOVED) for row in namesakes)
+
     def next_step(self, call: StepCall) -> tuple[str, Row | None]:
-        """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged."""
+        """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged and NeedsLookahead."""
         if self._unvisited and (row := self._match(call)) is not None:
             self._replayed[call.identity, call.digest] = row
             return self._visit(row)
@@ -169,7 +203,28 @@ class History:
         number = self._highest[call.base] + 1
         while (self._name(call.base, number), 0) in self.rows:
             number += 1
-        return self._name(call.base, number), None
+        name = self._name(call.base, number)
+        if self.is_replaying:
+            self._refuse_replacement(name)
+        return name, None
+
+    def _refuse_replacement(self, name: str) -> None:
+        """Raises FlowChanged if the new step ``name`` comes in the place of one that has run and is no longer
+        called."""
+        following = next((row for row in self._unvisited.values() if row.at > self._position), None)
+        if following is None or not following.source or following.state == StepState.CANCELLED:
+            return
+        if self.upcoming.get(name, 0.0) > following.at:
+            return  # The old code has called both, so the earlier step was only removed.
+        if self.still_called is None:
+            raise NeedsLookahead
+        if following.step not in self.still_called:
+            self._refuse(
+                following,
+                f"has run, and the new step {name!r} would run in its place. If it does the same work, call it with "
+                f"run.options(name={self._parse(following.step)[0]!r}). Otherwise put the change under run.patched. "
+                "Then requeue this flow",
+            )
 
     def _match(self, call: StepCall) -> Row | None:
         namesakes = self._unvisited_steps.get(call.base, {})
@@ -227,3 +282,15 @@ class History:
     def occurrence(self, call: StepCall) -> int:
         """Returns how many checkpoints and begun steps a call's function has."""
         return self._by_identity[call.identity]
+
+
+class LenientHistory(History):
+    """The history of a lookahead, which refuses nothing. Its arguments may be guesses, so a call also reaches a
+    checkpoint of its function that has other arguments."""
+
+    def next_step(self, call: StepCall) -> tuple[str, Row | None]:
+        try:
+            row = self._match(call)
+        except FlowChanged:
+            row = next(iter(self._unvisited_steps.get(call.base, {}).values()), None)
+        return (call.base, None) if row is None else self._visit(row)

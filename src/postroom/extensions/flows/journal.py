@@ -14,6 +14,7 @@ from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.steps import StepReport
+from postroom.base.wire.values import StoredValue
 from postroom.errors import BrokerError
 from postroom.extend import Attempt
 from postroom.extensions.results.results import MAX_RETENTION, Row
@@ -23,8 +24,9 @@ from . import exactly_once, waits
 from .definition import Definition
 from .failure import CANCELLED
 from .history import INSERTED_SPACING, ONCE, History
+from .lost_result import checkpoint_of
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
-from .record import BEGUN, NOTIFIED, TOMBSTONE, Begun, Record, Stored, Suspension, stored_in
+from .record import BEGUN, NOTIFIED, TOMBSTONE, UPCOMING, Begun, Record, Stored, Suspension, stored_in
 from .step_key import StepKey, reported_name, step_key_in
 from .store import FlowStore
 from .timeline import LoadedRows, final_timeline, notable_failures
@@ -164,6 +166,12 @@ class Journal:
                 break
         self._lose(stored)
 
+    def note_upcoming(self, name: str) -> None:
+        """Stores that the step ``name`` follows the latest checkpoint, although it has not finished."""
+        if self.history.rows and name not in self.history.upcoming:
+            self.history.upcoming[name] = at = self.history.next_time()
+            self._add_beside(Row(UPCOMING + name, 0, StepState.DONE, "", b"null", at))
+
     def release_key(self, key: str) -> None:
         """Deletes the reservation of a key that has not been used."""
         self.refresh()
@@ -284,6 +292,7 @@ class Journal:
             self._conclude(self._stored)
         # Nothing reads these rows any more. If this process dies now, the next restart deletes them.
         names = self.history.obsolete | {step for step, _ in self.history.rows}
+        names |= {UPCOMING + name for name in self.history.upcoming}
         self._results.forget_named(self.id, sorted(names | {BEGUN + key for key in self.history.keys}))
         for step, item in {row.step: row.item for row in sorted(old, key=lambda row: row.item)}.items():
             assert step.startswith(NOTIFIED)
@@ -291,11 +300,12 @@ class Journal:
         self.store.arm(self.id, self._stored)
         raise LeaveFunction(None)
 
-    def end(self, result: bytes | None, keep_until: float) -> None:
+    def end(self, result: StoredValue | None, keep_until: float) -> None:
         """Stores the flow's result, which is kept at least until the time ``keep_until``, and deletes its
         checkpoints. Without a result it ends as cancelled, and LeaveFunction is raised."""
         kept = max(self._retention, keep_until - self._attempt.clock())
-        self._continue(Returns(self._lease, result), kept)
+        returns = Returns(self._lease, None) if result is None else Returns(self._lease, result.body, result.problem)
+        self._continue(returns, kept)
         self._conclude(self._stored)
         self._results.clean()
 
@@ -312,7 +322,7 @@ class Journal:
         key = step_key_in(self.event) if h.STEP in self.event.headers else None
         if ended.state is FlowState.DONE:
             if key is not None:
-                self._pass_on(key, ended.result)
+                self._pass_on(key, ended.result_for_parent)
             return
         if key is not None:
             FlowStore(key.queue, epoch=self.event.epoch).fail_item(key, CANCELLED)
@@ -320,11 +330,11 @@ class Journal:
             self.store.call(lambda: self.store.broker.cancel(self.store.queue, self.id, False))
         raise LeaveFunction(Drop("the flow was cancelled"))
 
-    def _pass_on(self, key: StepKey, result: bytes) -> None:
+    def _pass_on(self, key: StepKey, result: StoredValue) -> None:
         """Gives a child's result to its parent, and then keeps it only for as long as any other result."""
         self._attempt.result_deferred = True  # so that it is not stored a second time
         parent = FlowStore(key.queue, epoch=self.event.epoch)
-        is_added = parent.store_item(key, StepState.DONE, "", result)
+        is_added = parent.store_item(key, StepState.DONE, *checkpoint_of(result))
         # A child that release 0.2 has started has no seed, and its timer may still come.
         if key.seed and (is_added or not parent.may_publish_again(key)):
             self._results.keep_for(self.id, self._definition.keep_results)

@@ -30,6 +30,15 @@ class Call(Struct, tag="call"):
     timeout: float | UnsetType = UNSET
 
 
+class JobCall(Struct, omit_defaults=True):
+    """The header ``STEP_OPTIONS`` of a job that a flow calls. ``once`` asks for a transaction even if the job has
+    none, and ``using`` is the flow's database for that."""
+
+    once: bool = False
+    using: str | None = None
+    max_attempts: int | None = None
+
+
 class Notification(Struct, tag="notification"):
     """The payload of ``notify_flow``. Without an ``event_id``, it is deduplicated by the id of its event."""
 

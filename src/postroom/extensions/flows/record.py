@@ -6,8 +6,9 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
+from postroom.base.wire.values import StoredValue
 from postroom.extensions.results.results import Row
-from postroom.extensions.results.states import ENDED, FlowState, StepState
+from postroom.extensions.results.states import ENDED, NOT_KEPT, FlowState, StepState
 
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
@@ -18,6 +19,10 @@ BEGUN: Final = "!!"
 TOMBSTONE: Final = "!-cancelled"
 """The row which says that an event with this id was cancelled before its flow began. It is not the flow's own row,
 which would keep the id from being published again. Release 0.3 ignores it."""
+
+UPCOMING: Final = "!>"
+"""The prefix of the row which says that the flow was about to run the step whose name follows, or has tried it. So
+that step is no replacement for the one before it. Release 0.4 ignores these rows."""
 
 WAIT: Final = "wait_for "
 """The prefix of the checkpoint of a wait."""
@@ -102,13 +107,20 @@ class Record(Struct, frozen=True, omit_defaults=True):
 
 class Stored(Struct, frozen=True):
     """A flow's state. ``runner`` is the token of the event that runs the flow, or of its dead letter. ``result`` is
-    the JSON that an ended flow has returned. ``version`` changes with every write, and is also the time of it."""
+    the JSON that an ended flow has returned. If that could not be kept, ``runner`` says why, as the ``source`` of a
+    job's result does. ``version`` changes with every write, and is also the time of it."""
 
     state: FlowState
     runner: str = ""
     record: Record = Record()
     result: bytes = b"null"
     version: float = 0.0
+
+    @property
+    def result_for_parent(self) -> StoredValue:
+        """The result of a child flow. Its parent can read any JSON, even if that does not fit the annotation."""
+        is_lost = self.runner.startswith(NOT_KEPT) and self.result == b"null"
+        return StoredValue(self.result, problem=self.runner.removeprefix(NOT_KEPT) if is_lost else "")
 
     def body(self) -> bytes:
         return self.result if self.state in ENDED else msgspec.json.encode(self.record)

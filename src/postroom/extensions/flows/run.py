@@ -5,19 +5,19 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, overload
+from typing import Any, Literal, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
 
 from postroom.base.signals import Retry
 from postroom.errors import StepFailed
 from postroom.extend import Queue, current_attempt
 
 from . import steps
-from .calling import call_in_thread, call_step, call_to_the_end, idempotent, idempotent_async
+from .calling import call_in_thread, call_step, call_step_in_thread, call_to_the_end, idempotent, idempotent_async
 from .definition import StepOptions
 from .exactly_once import in_async_transaction
 from .execution import Execution, Pause, Step
 from .failure import FAILURES, check_attempts
-from .functions import is_async
+from .functions import check, is_async
 from .timeouts import is_under_timeout
 
 P = ParamSpec("P")
@@ -25,6 +25,10 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _DEFAULTS = StepOptions()
+
+
+class _ChildFlow(Protocol[P]):
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
 
 
 class _Operations:
@@ -41,12 +45,12 @@ class _Operations:
         """Returns the run with options for one ``step``, ``once``, ``each`` or ``all``, as in
         ``run.options(max_attempts=1).step(charge, order)``.
 
-        A step on a queue has the attempts and the timeout of that queue.
+        A step on a ``Queue``, and a child flow, have their own attempts and timeout.
 
         Args:
             name: Identifies the step instead of its function, which can then be renamed or replaced while flows wait.
-            max_attempts: Replaces the flow's number of attempts.
-            timeout: Replaces the flow's time limit.
+            max_attempts: Replaces the number of attempts of the flow, or of the job that is called.
+            timeout: Replaces their time limit.
         """
         return type(self)(self._execution, StepOptions(name, max_attempts, timeout))
 
@@ -65,19 +69,23 @@ class _Operations:
         return args
 
     def _each(self, function: Any, values: list[Any], once: bool, return_exceptions: bool) -> list[Any]:
-        execution = self._execution
         if isinstance(function, Queue):
-            its = steps.in_queue(function, values, once, self._options)
+            items = steps.in_queue(function, values, once, self._options)
         else:
-            its = steps.of_function(execution.definition, function, values, once, self._options)
-        execution.journal.has_transactions |= once
-        return execution.parallel(its, self._options, return_exceptions)
+            check(function, may_be_async=True)
+            calls = [partial(function, value) for value in values]
+            items = steps.of_function(self._execution.definition, function, calls, once, self._options)
+        return self._execution.parallel(items, return_exceptions)
 
     def _all(self, calls: Sequence[Callable[[], Any]], once: bool, return_exceptions: bool) -> list[Any]:
-        execution = self._execution
-        execution.journal.has_transactions |= once
-        its = steps.of_calls(execution.definition, calls, once, self._options)
-        return execution.parallel(its, self._options, return_exceptions)
+        items = steps.of_calls(self._execution.definition, calls, once, self._options)
+        return self._execution.parallel(items, return_exceptions)
+
+    def _job(self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
+        """Returns the result of a job or a flow that runs in its own queue."""
+        call = partial(function, *args, **kwargs)
+        items = steps.of_function(self._execution.definition, function, [call], once, self._options)
+        return self._execution.parallel(items, return_exceptions=False)[0]
 
     def _sleep(self, seconds: Pause, parts: dict[str, float]) -> None:
         self._execution.sleep(timedelta(seconds=seconds, **parts) if parts else seconds)  # type: ignore[arg-type]
@@ -99,15 +107,17 @@ class Run(_Operations):
     @overload
     def step(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
+    def step(self, function: _ChildFlow[P], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
     def step(self, function: Queue[R], payload: R, /) -> Any: ...
     def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Calls the function, and checkpoints and returns its result, which must be JSON of the annotated type.
 
-        Given a ``Queue`` and a payload, it publishes an event there, waits for its worker, and returns the worker's
-        result.
+        A job with options runs in its own queue, with those options, and so does another flow. This flow is suspended
+        meanwhile. Given a ``Queue`` and a payload, it publishes an event there, and returns the worker's result.
 
         Args:
-            function: A function or a ``Queue``.
+            function: A function, a job, a flow or a ``Queue``.
             *args: The function's positional arguments, or the payload.
             **kwargs: The function's keyword arguments.
 
@@ -116,7 +126,7 @@ class Run(_Operations):
         """
         if isinstance(function, Queue):
             return self.each(function, self._payload(function, args, kwargs))[0]
-        return self._inline(function, args, kwargs, once=False)
+        return self._step(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls a function like ``step``, in a transaction of the application's database that also stores its result.
@@ -124,14 +134,18 @@ class Run(_Operations):
         The function's writes to that database, and its publishes, take effect exactly once, even if the process is
         killed. With SQLAlchemy, the function gets its session from ``postroom.sqlalchemy.current_session()``.
         """
-        result: T = self._inline(function, args, kwargs, once=True)
+        result: T = self._step(function, args, kwargs, once=True)
         return result
 
-    def _inline(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
+    def _step(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
         execution = self._execution
         with execution:
+            if not execution.runs_in_place(function, args, kwargs, self._options):
+                return self._job(function, args, kwargs, once)
             step = execution.find_step(function, args, kwargs, self._options, once)
             if step.row is None:
+                if reason := execution.why_to_pause():
+                    execution.pause(step, reason)
                 execution.start(step)
                 act = partial(function, *args, **kwargs)
                 try:
@@ -171,7 +185,8 @@ class Run(_Operations):
         results in the order of the items.
 
         Args:
-            function: A function of one item, or a ``Queue`` to which the items are published.
+            function: A function, a job or a flow that takes one item, or a ``Queue`` to which the items are
+                published.
             items: The items.
             once: Each call runs as in ``Run.once``.
             return_exceptions: The list has a ``StepFailed`` in place of each missing result, and none is raised.
@@ -225,42 +240,44 @@ class Run(_Operations):
         with self._execution:
             return self._execution.wait(names, timeout)
 
-    def restart(self, payload: Any = None) -> NoReturn:
-        """Starts the function again with a new payload and without checkpoints, so that a long loop does not slow
+    def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Starts the function again with new arguments and without checkpoints, so that a long loop does not slow
         down its replay. The flow keeps its id, and the notifications that it has not taken yet.
 
         Args:
-            payload: The new payload.
+            *args: The positional arguments that follow ``run``.
+            **kwargs: The keyword arguments.
         """
         with self._execution:
-            self._execution.restart(payload)
+            self._execution.restart(args, kwargs)
 
 
 class AsyncRun(_Operations):
     """The first argument of an async flow. It has the methods of ``Run``, and all but ``options`` and ``patched`` are
-    awaited, one at a time. A step may be an async function, or a plain one, which runs in a thread."""
+    awaited, one at a time, in any task. A step may be an async function, or a plain one, which runs in a thread."""
 
-    def _guarded(self) -> Execution:
+    async def _refuse_overlap(self) -> None:
+        """Lets the tasks that were created together with this one start, so that steps under ``asyncio.gather`` are
+        refused before the first has any effect."""
         import asyncio
 
         if asyncio.current_task() is not self._execution.task:
-            self._execution.refuse(
-                "has awaited `run` in another task, as asyncio.gather does, and such a flow cannot be replayed. "
-                "To run steps at the same time, await run.all or run.each. To limit a wait, pass timeout= to it"
-            )
-        return self._execution
+            await asyncio.sleep(0)
+            self._execution.check_not_left()
 
     @overload
     async def step(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     async def step(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
+    async def step(self, function: _ChildFlow[P], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
     async def step(self, function: Queue[R], payload: R, /) -> Any: ...
     async def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step and checkpoints its result, as ``Run.step`` does."""
         if isinstance(function, Queue):
             return (await self.each(function, self._payload(function, args, kwargs)))[0]
-        return await self._inline(function, args, kwargs, once=False)
+        return await self._step(function, args, kwargs, once=False)
 
     @overload
     async def once(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -269,15 +286,20 @@ class AsyncRun(_Operations):
     async def once(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step like ``Run.once``. An async function needs an async engine of SQLAlchemy, and gets its session
         from ``postroom.sqlalchemy.current_async_session()``. Django has no async transactions."""
-        return await self._inline(function, args, kwargs, once=True)
+        return await self._step(function, args, kwargs, once=True)
 
-    async def _inline(
+    async def _step(
         self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool
     ) -> Any:
-        execution = self._guarded()
+        execution = self._execution
+        if not execution.runs_in_place(function, args, kwargs, self._options):
+            return await self._blocking(self._job, function, args, kwargs, once)
         with execution:
+            await self._refuse_overlap()
             step = execution.find_step(function, args, kwargs, self._options, once)
             if step.row is None:
+                if reason := execution.why_to_pause():
+                    await call_in_thread(partial(execution.pause, step, reason))
                 await (call_in_thread if once else self._unless_cancelled)(partial(execution.start, step))
                 try:
                     check_attempts(execution.journal.event.headers, self._options.max_attempts)
@@ -314,7 +336,7 @@ class AsyncRun(_Operations):
         async def call() -> tuple[bytes, str]:
             if once:
                 return await in_async_transaction(partial(execution.run_once, step), act)
-            value = act() if is_async(act.func) else await call_in_thread(act)
+            value = act() if is_async(act.func) else await call_step_in_thread(current_attempt(), act)
             # A lambda, or an async function behind a decorator, returns what is to be awaited.
             return execution.encode(step, await value if inspect.isawaitable(value) else value)
 
@@ -322,8 +344,9 @@ class AsyncRun(_Operations):
             return await call_step(current_attempt(), call, self._options.timeout or execution.definition.timeout)
 
     async def _blocking(self, act: Callable[..., T], *arguments: Any) -> T:
-        execution = self._guarded()
+        execution = self._execution
         with execution:
+            await self._refuse_overlap()
             execution.is_under_timeout = await is_under_timeout(execution.function_call)
             return await call_in_thread(partial(act, *arguments))
 
@@ -389,6 +412,6 @@ class AsyncRun(_Operations):
         """Waits for the first of several notifications, as ``Run.wait_for_any`` does."""
         return await self._blocking(self._execution.wait, names, timeout)
 
-    async def restart(self, payload: Any = None) -> NoReturn:
-        """Starts the flow again with a new payload, as ``Run.restart`` does."""
-        await self._blocking(self._execution.restart, payload)
+    async def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Starts the flow again with new arguments, as ``Run.restart`` does."""
+        await self._blocking(self._execution.restart, args, kwargs)

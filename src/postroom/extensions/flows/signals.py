@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.signals import Retry
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
@@ -40,6 +41,8 @@ REPEAT_DELAY: Final = 60.0
 """Seconds after which a cancellation is repeated."""
 INTERRUPT_TIMEOUT: Final = 10.0
 """Seconds after which a cancelled flow compensates although its interruption has not been confirmed."""
+INTERRUPT_CHECKS: Final = 5
+INTERRUPT_CHECK_INTERVAL: Final = 0.1  # seconds
 
 
 def notify_flow(
@@ -206,7 +209,8 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
     """Marks a flow as cancelled, and makes it run once more so that it can compensate. It is idempotent. Returns the
     new state, or None if the flow has not begun or has ended.
 
-    A function that is executing notices the mark at its next checkpoint. With ``signal.running``, it is interrupted.
+    A function that is executing notices the mark at its next checkpoint. With ``signal.running``, it is interrupted,
+    and Retry is raised until it has ended.
     """
     flow, take_over = signal.flow, None
     if stored is not None and stored.state is FlowState.RUNNING:
@@ -219,6 +223,8 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
             # While its consumer was asked, the flow may have noticed the mark and begun to compensate.
             if stored is not None and stored.record.interrupting_until == until:
                 store.call(lambda: store.broker.cancel_in_hand(store.queue, flow, Cancelling.ANY))
+                if _keeps_running(store, flow):
+                    raise Retry("the flow compensates when its interrupted step has ended", after=1)
                 stored = store.load(flow)
                 take_over = None if stored is None else stored.record.lease
     stored, action = store.apply(flow, stored, Cancel(request, take_over, signal.child))
@@ -229,6 +235,16 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
     return None if stored is None or stored.state in ENDED else stored
 
 
+def _keeps_running(store: FlowStore, flow: str) -> bool:
+    """Returns whether a flow that has been interrupted is still running after a moment."""
+    for _ in range(INTERRUPT_CHECKS):
+        held = store.call(lambda: store.broker.look_in_hand(store.queue, flow))
+        if held is None or not held.running:
+            return False
+        time.sleep(INTERRUPT_CHECK_INTERVAL)
+    return True
+
+
 def is_executing(store: FlowStore, flow: str) -> bool:
     """Returns whether a consumer executes the flow, or may do so: it holds the flow's event and does not answer."""
     held = store.call(lambda: store.broker.look_in_hand(store.queue, flow))
@@ -237,11 +253,12 @@ def is_executing(store: FlowStore, flow: str) -> bool:
 
 def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> bool | None:
     """Cancels a flow that has begun, for ``cancel_event``. Returns whether this call has cancelled it, or None if the
-    flow has resumed since ``stored`` was read: it may be in its last step, and then ends normally."""
-    if stored.state in (*ENDED, FlowState.DEAD) or stored.record.cancellation:
+    flow is executing and is not interrupted: it may be in its last step, and then ends normally."""
+    # A flow that is cancelled but has not noticed it yet can still be interrupted.
+    escalates = running and stored.state is FlowState.RUNNING and not stored.record.cancelled_at
+    if stored.state in (*ENDED, FlowState.DEAD) or (stored.record.cancellation and not escalates):
         return False
-    if stored.state is FlowState.RUNNING and not running and is_executing(store, flow):
-        return False
+    goes_on = stored.state is FlowState.RUNNING and not running and is_executing(store, flow)
     # The signal comes first, so that a worker completes the cancellation if this process dies. It also does the
     # interrupting, which must not happen twice.
     event = message_for(Cancellation(flow, running))
@@ -254,7 +271,7 @@ def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> bo
     suspension = after.record.suspension
     if suspension.items and after.record.cancelled_at == suspension.operation:
         store.abandon(flow, suspension.operation)
-    if after.record.cancellation != event.id:
+    if after.record.cancellation != event.id and not escalates:
         return False
     has_resumed = after.state is FlowState.RUNNING and after.record.lease != stored.record.lease
-    return None if has_resumed else True
+    return None if goes_on or has_resumed else True

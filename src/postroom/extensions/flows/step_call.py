@@ -78,11 +78,19 @@ class StepCall:
         """Whether different work can have this description, because an object or a closure is involved."""
         return " " in self._function or "<" in self._function or OPAQUE in self.fields
 
-    def source(self, seed: str = "", children: str = "", calls: Sequence[str] = ()) -> Source:
+    def source(
+        self,
+        seed: str = "",
+        children: str = "",
+        calls: Sequence[str] = (),
+        children_by_item: dict[int, str] | None = None,
+    ) -> Source:
         """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
         Call it before the step runs, which may change its arguments."""
         findable = ":" in self.location and _is_findable(self.location)
-        details = Details(self.fields, self._function, self.names, findable, seed, children, list(calls))
+        details = Details(
+            self.fields, self._function, self.names, findable, seed, children, list(calls), children_by_item or {}
+        )
         path = self.location if findable and "<" not in self.location else ""
         return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
 

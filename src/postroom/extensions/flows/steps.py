@@ -1,57 +1,51 @@
-"""Steps that are separate events: those of ``Run.each`` and ``Run.all``, and those in the application's queues.
+"""Steps that are separate events: those of ``Run.each`` and ``Run.all``, jobs with options, child flows, and steps
+in the application's queues. This module describes and publishes them, and ``step_worker`` runs them.
 
 Such an event names its step in a header, and its worker's result is stored as an item of the step's checkpoint. The
 process that stores the last item wakes the flow.
 """
 
-import inspect
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import msgspec
 from msgspec import UNSET, Struct, structs
 
-from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import WrongReply
-from postroom.base.wire.steps import StepFailure, StepReport
-from postroom.errors import BrokerError, DeclarationError, PublishError, WrongPayload
+from postroom.base.wire.values import ANY, in_order, shape_of
+from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extend import Attempt, Queue, SweepAction, broker, find_assignment, new_message, send_messages
+from postroom.extensions.declared_function import DeclaredFunction, declaration_of
 from postroom.extensions.results.retrying import retry_while_unavailable
-from postroom.extensions.results.states import StepState
 
-from .calling import call_in_thread, call_step, idempotent, idempotent_async
 from .definition import Definition, StepOptions
-from .exactly_once import Encoded, check_step, in_async_transaction, in_transaction, result_despite_failure
-from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
-from .functions import (
-    as_json,
-    function_at,
-    is_async,
-    location_of,
-    name_of,
-    reference,
-    result_type,
-    result_type_of_worker,
-    typed,
-)
-from .item_rows import ItemRows
-from .messages import Call
+from .exactly_once import check_step
+from .fingerprint import Source
+from .functions import as_json, location_of, name_of, reference, result_type, result_type_of_worker
+from .messages import Call, JobCall
 from .signals import has_flow
-from .step_key import StepKey, item_id, reported_name, step_key_in
-from .store import FlowStore
+from .step_call import StepCall
+from .step_key import StepKey, item_id
 from .timeline import MAX_PARTS
-from .values import ANY, encoded, in_order, shape_of
 
 MAX_ITEMS: Final = 100_000
+
+Outgoing = tuple[str, Message]
+"""The event of an item, after the name of its queue."""
 
 
 class Items(Struct):
     """The items of a parallel step. ``base``, ``identity``, ``functions`` and ``arguments`` are those of its
-    ``StepCall``, and ``decoders`` turn the results' JSON and shapes into values."""
+    ``StepCall``, and ``decoders`` turn the results' JSON and shapes into values.
+
+    ``jobs`` has the items that go to the queue of a job or a flow instead of ``queue``, by their number from 1.
+    ``using`` is the flow's database."""
 
     base: str
     identity: str
@@ -61,6 +55,8 @@ class Items(Struct):
     payloads: list[Any]
     decoders: Sequence[Callable[[bytes, str], Any]]
     options: StepOptions
+    jobs: dict[int, DeclaredFunction] = {}
+    using: str | None = None
 
     def __post_init__(self) -> None:
         if len(self.payloads) > MAX_ITEMS:
@@ -73,21 +69,60 @@ class Items(Struct):
         return find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
 
     @property
-    def calls(self) -> list[str]:
-        """The names of the first items of ``Run.all``, for the timeline."""
-        named = self.payloads[:MAX_PARTS] if self.identity == "all" else []
-        return [call.function.rpartition(":")[2] for call in named]
+    def queue_names(self) -> set[str]:
+        """The queues in which the items may run. Before a deploy, a job may have had no options."""
+        return {self.queue.name, *(job.queue.name for job in self.jobs.values())}
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether an item stores its result in the application's database."""
+        if isinstance(self.payloads[0], Call) and self.payloads[0].once:
+            return True
+        assignments = (find_assignment(queue) for queue in self.queue_names)
+        return bool(self.jobs) and any(
+            assignment is not None and assignment.options.once for assignment in assignments
+        )
+
+    def step_call(self) -> StepCall:
+        return StepCall(
+            self.base, self.options.name, self.functions, self.arguments, lambda: self.payloads, self.identity
+        )
+
+    def source(self, call: StepCall, seed: str) -> Source:
+        """Returns the description of the step for its checkpoint."""
+        children = {item: job.queue.name for item, job in self.jobs.items() if job.is_flow}
+        if self.identity == "all":
+            names = [payload.function.rpartition(":")[2] for payload in self.payloads[:MAX_PARTS]]
+            return call.source(seed, "", names, children)
+        return call.source(seed, self.queue.name if self.are_flows else children.get(1, ""))
 
     def function_of(self, item: int) -> str:
         """Returns the path of the function of an item, which counts from 1. It is empty for a step on a queue."""
         payload = self.payloads[item - 1]
         return payload.function if isinstance(payload, Call) else ""
 
-    def events(self, attempt: Attempt) -> list[Message]:
+    def events(self, attempt: Attempt) -> list[Outgoing]:
         """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
-        urgent = h.urgent(attempt.messages[0].headers) and self.queue.order is None
-        headers, payloads = attempt.events[0].headers, map(self._portable, self.payloads)
-        return [new_message(self.queue, each, "unpublished", urgent=urgent, headers=headers) for each in payloads]
+        is_urgent = h.urgent(attempt.messages[0].headers)
+        events = []
+        for item, payload in enumerate(self.payloads, 1):
+            headers = attempt.events[0].headers
+            if (job := self.jobs.get(item)) is None:
+                queue, payload = self.queue, self._portable(payload)
+            else:
+                if not job.is_flow:
+                    headers = headers | self._job_headers(payload.once)
+                queue, payload = job.queue, job.payload_of(tuple(payload.args), payload.kwargs)
+            urgent = is_urgent and queue.order is None
+            events.append((queue.name, new_message(queue, payload, "unpublished", urgent=urgent, headers=headers)))
+        return events
+
+    def _job_headers(self, once: bool) -> Headers:
+        call = JobCall(once, self.using if once else None, self.options.max_attempts)
+        headers: Headers = {h.STEP_OPTIONS: msgspec.json.encode(call).decode()}
+        if self.options.timeout is not None:
+            headers[h.TIMEOUT] = float(self.options.timeout)
+        return headers
 
     def _portable(self, payload: Any) -> Any:
         if not isinstance(payload, Call):
@@ -123,15 +158,29 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
 
 
 def of_function(
-    definition: Definition, function: Callable[..., Any], values: list[Any], once: bool, options: StepOptions
+    definition: Definition,
+    function: Callable[..., Any],
+    calls: "Sequence[partial[Any]]",
+    once: bool,
+    options: StepOptions,
 ) -> Items:
-    """Returns a step that calls a function with each value."""
-    check_step(function, definition.is_async, once)
-    calls = [partial(function, value) for value in values]
-    inner = function.func if isinstance(function, partial) else function
+    """Returns a step that makes these calls of one function."""
+    _check(definition, function, once, options)
+    return _of_calls(definition, *_describe(function, calls), calls, once, options)
+
+
+def call_of_job(function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions) -> StepCall:
+    """Returns the description of one call of a job that runs in its own queue."""
+    call = partial(function, *args, **kwargs)
+    base, identity, arguments = _describe(function, [call])
+    return StepCall(base, options.name, [call.func], arguments, list, identity)
+
+
+def _describe(function: Callable[..., Any], calls: "Sequence[partial[Any]]") -> tuple[str, str, Any]:
+    """Returns the base, the identity and the arguments of a step that makes these calls of one function."""
     base = getattr(function, "__qualname__", "each")
-    arguments = [(call.args, call.keywords) for call in calls]
-    return _of_calls(definition, base, f"{location_of(inner)} each", arguments, calls, once, options)
+    identity = f"{location_of(partial(function).func)} each"
+    return base, identity, [(call.args, call.keywords) for call in calls]
 
 
 def of_calls(
@@ -139,10 +188,27 @@ def of_calls(
 ) -> Items:
     """Returns a step that calls each of these functions."""
     for function in functions:
-        check_step(function, definition.is_async, once)
+        _check(definition, function, once, options)
     calls = [partial(function) for function in functions]
     arguments = [(location_of(call.func), call.args, call.keywords) for call in calls]
     return _of_calls(definition, "all", "all", arguments, calls, once, options)
+
+
+def job_in(function: object) -> DeclaredFunction | None:
+    """Returns the declaration of a step's function if that is a job or a flow, or a ``partial`` of one."""
+    return declaration_of(function.func if isinstance(function, partial) else function)
+
+
+def _check(definition: Definition, function: Callable[..., Any], once: bool, options: StepOptions) -> None:
+    """Raises DeclarationError if the function cannot be a step of this flow with these options."""
+    job = job_in(function)
+    if job is not None and job.is_flow and (once or options.max_attempts or options.timeout):
+        raise DeclarationError(
+            f"{name_of(job.function)} is a flow, which has its own attempts, time limits and transactions: call it "
+            "with run.step, and leave out max_attempts and timeout"
+        )
+    has_own_worker = job is not None and job.has_own_queue
+    check_step(function, definition.is_async or has_own_worker, once)
 
 
 def _of_calls(
@@ -154,37 +220,48 @@ def _of_calls(
     once: bool,
     options: StepOptions,
 ) -> Items:
-    paths = {function: reference(function) for function in {call.func for call in calls}}
-    for function, path in paths.items():
-        if not path:
+    paths: dict[Callable[..., Any], str] = {}
+    own_queues: dict[Callable[..., Any], DeclaredFunction] = {}
+    for function in {call.func for call in calls}:
+        job = declaration_of(function)
+        if job is not None and job.has_own_queue:
+            paths[function], own_queues[function] = location_of(function), job
+        elif path := reference(function):
+            paths[function] = path
+        else:
             raise DeclarationError(
                 f"{name_of(function)} cannot be a step on other machines: give a function at the top of a module"
             )
     payloads = [Call(paths[call.func], list(call.args), call.keywords, once) for call in calls]
     decoders = [result_type(call.func).decode for call in calls]
-    return Items(base, identity, list(paths), arguments, definition.steps, payloads, decoders, options)
+    jobs = {item: own_queues[call.func] for item, call in enumerate(calls, 1) if call.func in own_queues}
+    queue = definition.steps
+    return Items(base, identity, list(paths), arguments, queue, payloads, decoders, options, jobs, definition.using)
 
 
-def publish(items: Items, events: list[Message], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
+def publish(items: Items, events: list[Outgoing], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
     """Publishes the events of the ``missing`` items, numbered from 1, after giving each its id and the header
-    ``STEP``. While the broker is unavailable, it retries those that may not have arrived. ``is_old``: release 0.2
-    has begun the flow."""
+    ``STEP``. ``is_old``: release 0.2 has begun the flow."""
     dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}
-    left = []
+    by_queue: defaultdict[str, list[Message]] = defaultdict(list)
     for item in missing:
-        event, header = events[item - 1], structs.replace(step, item=item).header()
-        event.id, event.headers[h.STEP] = dead_children.get(header) or item_id(step.seed, item), header
-        left.append(event)
+        queue, event = events[item - 1]
+        header = structs.replace(step, item=item).header()
+        event.id = dead_children.get(header) or item_id(step.seed, item)
+        event.headers[h.STEP] = header
+        by_queue[queue].append(event)
+    for queue, unsent in by_queue.items():
+        retry_while_unavailable(partial(_send, queue, unsent))
 
-    def send() -> None:
-        try:
-            send_messages(items.queue.name, left, outbox=False)
-        except PublishError as error:
-            unpublished = set(error.unpublished)
-            left[:] = [event for event in left if event.id in unpublished]
-            raise
 
-    retry_while_unavailable(send)
+def _send(queue: str, unsent: list[Message]) -> None:
+    """Publishes the events. If that fails, it leaves those in the list that may not have arrived."""
+    try:
+        send_messages(queue, unsent, outbox=False)
+    except PublishError as error:
+        unpublished = set(error.unpublished)
+        unsent[:] = [event for event in unsent if event.id in unpublished]
+        raise
 
 
 def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
@@ -199,127 +276,3 @@ def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
 
     retry_while_unavailable(lambda: broker().sweep_dead(queue, look))
     return found
-
-
-# In the process that runs a step
-
-
-class Finished(Struct, frozen=True):
-    """What the worker of a flow's own queue of steps returns: a result that is already encoded."""
-
-    body: bytes
-    shape: str
-
-
-def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
-    """Calls the function of a parallel step. Returns its result, or its failure after its last attempt. After an
-    earlier attempt the exception is raised, so that the event is retried."""
-    try:
-        function, act = _prepare(attempt, call)
-        with idempotent(lambda: attempt.messages[0].id):
-            if is_async(function):  # the flow has been async, and a deploy has changed that
-                raise DeclarationError(f"{call.function} is async, so it can only be a step of an async flow")
-            if call.once:
-                return Finished(*_once(definition, attempt, function, act))
-            return Finished(*result_type(function).encode(act(), definition.steps.max_bytes))
-    except FAILURES as error:
-        return _failed(definition, attempt, call, error)
-
-
-async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
-    """Does what ``run_call`` does, for an async flow."""
-    try:
-        function, act = _prepare(attempt, call)
-        limit = call.timeout or definition.timeout
-        async with idempotent_async(lambda: attempt.messages[0].id):
-            if call.once:
-                once = partial(_once, definition, attempt, function)
-                return Finished(*await call_step(attempt, partial(in_async_transaction, once, act), limit))
-            value = await call_step(attempt, act if is_async(function) else partial(call_in_thread, act), limit)
-            if inspect.isawaitable(value):  # it is an async function behind a decorator
-                awaitable = value
-                value = await call_step(attempt, lambda: awaitable, limit)
-        return Finished(*result_type(function).encode(value, definition.steps.max_bytes))
-    except FAILURES as error:
-        failed = partial(_failed, definition, attempt, call, error)
-        return await call_in_thread(failed) if call.once else failed()
-
-
-def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], "partial[Any]"]:
-    key = step_key_in(attempt.messages[0])
-    attempt.steps = StepReport(reported_name(key.step, call.function))
-    check_attempts(attempt.messages[0].headers, call.max_attempts or None)
-    attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
-    if call.timeout:
-        attempt.restart_time_limit(call.timeout)
-    function = function_at(call.function)
-    bound = typed(function, call.args, call.kwargs, call.shape)
-    return function, partial(function, *bound.args, **bound.kwargs)
-
-
-def _once(definition: Definition, attempt: Attempt, function: Callable[..., Any], act: Callable[[], Any]) -> Encoded:
-    event, encode = attempt.messages[0], result_type(function).encode
-    key, max_bytes = step_key_in(event), definition.steps.max_bytes
-    unique = _unique(event, key)
-    return in_transaction(definition.using, key, unique, lambda: encode(act(), max_bytes), not key.seed)
-
-
-def _unique(event: Message, key: StepKey) -> str:
-    return event.id if key.seed else f"{key.step} {key.item}"
-
-
-def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseException) -> Finished | Failure:
-    own, number = call.max_attempts or None, attempt.events[0].attempt
-    key = step_key_in(attempt.messages[0])
-    # A result that does not fit is final, because the step has had its effect.
-    if not isinstance(error, WrongReply) and not is_last(
-        error, definition.rules, number, definition.steps.max_attempts, own
-    ):
-        attempt.max_attempts = own
-        raise error
-    if call.once and (result := result_despite_failure(definition.using, key, _unique(attempt.messages[0], key))):
-        return Finished(*result)
-    return failure_of(error)
-
-
-def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
-    """Stores the result of a step's event. A ``Failure``, or a result that cannot be encoded, fails the step."""
-    key = step_key_in(attempt.messages[0])
-    try:
-        if not isinstance(value, Failure | Finished):
-            value = Finished(encoded(value, max_bytes), "")
-    except WrongReply as error:  # to run it again would not help
-        value = Failure("WrongReply", str(error))
-    store = FlowStore(key.queue, epoch=attempt.messages[0].epoch)
-    if isinstance(value, Failure):
-        store.fail_item(key, value)
-        report = attempt.steps = attempt.steps or StepReport(reported_name(key.step))
-        report.caught.append(StepFailure(report.step, value.summary, value.traceback))
-    else:
-        store.store_item(key, StepState.DONE, value.shape, value.body)
-
-
-# The usual cases of an async worker, which are much faster without a thread. Where these return False, the caller
-# falls back to the blocking functions, which handle every case.
-
-
-async def is_surely_awaited(event: Message) -> bool:
-    """Returns True if the broker's own table says that the flow needs the item of this event."""
-    key, table = step_key_in(event), broker().results
-    with suppress(BrokerError):
-        return bool(key.seed) and isinstance(table, ResultsThread) and await ItemRows(key).is_awaited_async(table)
-    return False
-
-
-async def try_store_result(attempt: Attempt, value: Any) -> bool:
-    """Does what ``store_result`` does for a function that has returned, and returns whether that has succeeded."""
-    if not isinstance(value, Finished) or not isinstance(table := broker().results, ResultsThread):
-        return False
-    key, table = step_key_in(attempt.messages[0]), table.fenced(attempt.messages[0].epoch)
-    try:
-        _, may_be_complete = await ItemRows(key).add_async(table, StepState.DONE, value.shape, value.body)
-    except BrokerError:
-        return False
-    if may_be_complete:
-        await call_in_thread(partial(FlowStore(key.queue).wake_if_ready, key.flow))
-    return True

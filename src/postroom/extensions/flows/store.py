@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Final, TypeVar
 
@@ -17,8 +18,8 @@ from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from .failure import CANCELLED, Failure
-from .fingerprint import details_in
+from .failure import CANCELLED, Abandoned, Failure
+from .fingerprint import Details, details_in
 from .item_rows import ItemRows, is_complete
 from .machine import Action, Delivered, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
@@ -223,12 +224,27 @@ class FlowStore:
         ):
             return
         details = details_in(row.source)
-        if details.children:
-            count = msgspec.json.decode(row.body, type=int)
-            missing = set(range(1, count + 1)).difference(self.results.items(flow, step, 1, count))
-            signals = [Cancellation(item_id(details.seed, item), child=True) for item in sorted(missing)]
-            self.publish(details.children + SIGNALS_SUFFIX, lambda: [message_for(each) for each in signals])
-        self.results.change_step(flow, step, row.state, StepState.FAILED, msgspec.json.encode(CANCELLED))
+        for queue, children in self._unfinished_children(flow, row, details).items():
+            signals = [Cancellation(child, child=True) for child in children]
+            self.publish(queue + SIGNALS_SUFFIX, partial(_messages_for, signals))
+        abandoned = Abandoned(CANCELLED.error, CANCELLED.text, at=time.time())
+        self.results.change_step(flow, step, row.state, StepState.FAILED, msgspec.json.encode(abandoned))
+
+    def _unfinished_children(self, flow: str, step: Row, details: Details) -> dict[str, list[str]]:
+        """Returns the ids of a parallel step's child flows that have no result, by their queue."""
+        if not details.child_queues:
+            return {}
+        count = msgspec.json.decode(step.body, type=int)
+        finished = set(self.results.items(flow, step.step, 1, count))
+        children: dict[str, list[str]] = {}
+        for item in range(1, count + 1):
+            if item not in finished and (queue := details.child_queue(item)):
+                children.setdefault(queue, []).append(item_id(details.seed, item))
+        return children
+
+
+def _messages_for(signals: list[Cancellation]) -> list[Message]:
+    return [message_for(signal) for signal in signals]
 
 
 def _versioned(before: Stored | None, after: Stored) -> tuple[Stored, Row]:

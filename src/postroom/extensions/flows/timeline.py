@@ -156,7 +156,9 @@ def _parallel(stored: Results | LoadedRows, flow: str, row: Row, items: list[Ite
     if row.state == StepState.FAILED:  # it was given up
         return structs.replace(step, state="cancelled")
     if row.state == StepState.RESERVED and is_dead and count is not None:
-        # The failed items were deleted, so that they run again after a requeue.
+        # The failed items were deleted, so that they run again after a requeue. The flow has died at their end.
+        own = stored.one(flow, "")
+        latest = latest if own is None else max(latest, own.at)
         return structs.replace(step, state="failed", at=latest, done=count, failed=count - done)
     if done == count:
         step = structs.replace(step, state="done" if failed is None else "failed", at=latest)

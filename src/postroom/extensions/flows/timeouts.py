@@ -6,13 +6,16 @@ from types import CoroutineType, MethodType
 
 
 async def is_under_timeout(coroutine: object) -> bool:
-    """Returns whether a coroutine of the current task, or one that it awaits, is inside ``async with
-    asyncio.timeout(…)``. It does not see a timeout that an exit stack or another context manager has entered."""
+    """Returns whether a flow's coroutine, that of the current task, or one that they await, is inside ``async with
+    asyncio.timeout(…)`` or ``asyncio.wait_for``. It does not see a timeout that an exit stack or another context
+    manager has entered."""
     import asyncio
 
     # A coroutine shows what it refers to only while it is suspended.
     found: list[bool] = []
-    asyncio.get_running_loop().call_soon(lambda: found.append(_has_timeout(coroutine)))
+    task = asyncio.current_task()
+    own = None if task is None else task.get_coro()
+    asyncio.get_running_loop().call_soon(lambda: found.append(_has_timeout(coroutine) or _has_timeout(own)))
     while not found:
         await asyncio.sleep(0)
     return found[0]
@@ -25,6 +28,9 @@ def _has_timeout(coroutine: object) -> bool:
 
     leave = asyncio.Timeout.__aexit__
     while isinstance(coroutine, CoroutineType):
+        frame = coroutine.cr_frame
+        if frame is not None and frame.f_code is asyncio.wait_for.__code__ and frame.f_locals["timeout"] is not None:
+            return True  # Python 3.11 runs the awaitable in another task, with a timer of its own.
         held = gc.get_referents(coroutine)
         timeouts = [each.__self__ for each in held if type(each) is MethodType and each.__func__ is leave]
         # Since Python 3.14, the function is held separately, and is followed by its object.

@@ -1,32 +1,36 @@
 """Runs a flow's function for one delivery of its event."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
+from postroom.base.signals import EventCancelled
 from postroom.base.wire.event import Progress, listen_to_progress
+from postroom.errors import StepFailed
 from postroom.extend import Attempt, current_attempt
 
 from .calling import call_in_thread
 from .definition import Definition
 from .execution import Execution
 from .journal import Ended, Journal, LeaveFunction
+from .lookahead import lookaheads
 from .run import AsyncRun, Run
 
 _execution: ContextVar[Execution | None] = ContextVar("postroom_flow", default=None)
 
 
-def run_flow(definition: Definition, function: Callable[[Run], Any]) -> Any:
+def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payload: Any) -> Any:
     """Claims the flow for the current attempt, replays its function, and returns its result. If the flow continues in
     another event, it returns None and marks the result as deferred. Raises what the executor is to report."""
     attempt, returned, error = current_attempt(), None, None
     try:
-        execution = _begin(definition, attempt, Journal(definition, attempt))
-        try:
-            returned = function(Run(execution))
-        except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
-            error = raised
+        for execution, fresh_payload in _replays(definition, attempt, Journal(definition, attempt), payload):
+            try:
+                returned, error = function(Run(execution), fresh_payload), None
+            except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
+                error = raised
+            execution.on_return(error)
         execution.conclude(returned, error)
     except Ended as ended:
         return ended.result
@@ -37,19 +41,23 @@ def run_flow(definition: Definition, function: Callable[[Run], Any]) -> Any:
     return _left(attempt, error)
 
 
-async def run_async_flow(definition: Definition, function: Callable[[AsyncRun], Awaitable[Any]]) -> Any:
+async def run_async_flow(
+    definition: Definition, function: Callable[[AsyncRun, Any], Awaitable[Any]], payload: Any
+) -> Any:
     """Does what ``run_flow`` does, for an async function."""
     import asyncio
 
     attempt, returned, error = current_attempt(), None, None
     try:
-        execution = _begin(definition, attempt, await call_in_thread(partial(Journal, definition, attempt)))
-        execution.task = asyncio.current_task()
-        try:
-            execution.function_call = call = function(AsyncRun(execution))
-            returned = await call
-        except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
-            error = raised
+        journal = await call_in_thread(partial(Journal, definition, attempt))
+        for execution, fresh_payload in _replays(definition, attempt, journal, payload):
+            execution.task = asyncio.current_task()
+            try:
+                execution.function_call = call = function(AsyncRun(execution), fresh_payload)
+                returned, error = await call, None
+            except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
+                error = _without_group(raised)
+            execution.on_return(error)
         if execution.has_left:
             execution.conclude(returned, error)  # this stores nothing
         if isinstance(error, asyncio.CancelledError | SystemExit):
@@ -64,11 +72,30 @@ async def run_async_flow(definition: Definition, function: Callable[[AsyncRun], 
     return _left(attempt, error)
 
 
-def _begin(definition: Definition, attempt: Attempt, journal: Journal) -> Execution:
+def _replays(
+    definition: Definition, attempt: Attempt, journal: Journal, payload: Any
+) -> Iterator[tuple[Execution, Any]]:
+    """Yields the replays that the caller must run, each with its payload. The last one counts. There is only one
+    unless a deploy has added a step. The others decode the payload again, because the function may change it."""
     _watch_progress()
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
-    return execution
+    yield execution, payload
+    if not execution.needs_lookahead:
+        return
+    for lookahead in lookaheads(definition, attempt, journal):
+        yield lookahead, definition.queue.decode(journal.event, attempt.clock)
+    execution = Execution(definition, attempt, journal)
+    _execution.set(execution)
+    yield execution, definition.queue.decode(journal.event, attempt.clock)
+
+
+def _without_group(error: BaseException) -> BaseException:
+    """Returns the failure or the cancellation of a step itself, if a task group has wrapped nothing else."""
+    inner = error
+    while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:
+        inner = inner.exceptions[0]
+    return inner if isinstance(inner, StepFailed | EventCancelled) else error
 
 
 def _left(attempt: Attempt, error: BaseException | None) -> None:

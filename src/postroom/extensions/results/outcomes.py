@@ -4,18 +4,21 @@ import inspect
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
 
 from postroom.base.policy.verdict import FailedAttempt, FailureKind
-from postroom.base.signals import Bury
+from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message, job_in_id
-from postroom.base.wire.reply import MAX_REPLY_BYTES, WrongReply, encoded
+from postroom.base.wire.reply import MAX_REPLY_BYTES
+from postroom.base.wire.values import ANY, ValueType
+from postroom.errors import DeclarationError
 from postroom.extend import (
+    Assignment,
     Attempt,
     CancelRequest,
     Extension,
@@ -24,18 +27,14 @@ from postroom.extend import (
     broker,
     current,
     find_assignment,
-    find_queue,
 )
 
 from .discarded import note_discarded
 from .results import Row, results, results_beside
 from .retrying import off_the_loop, retrying_results
-from .states import ResultState
+from .states import NOT_KEPT, ResultState
 
 log = logging.getLogger("postroom")
-
-_NOT_KEPT: Final = "its result was not kept: "
-"""The beginning of the ``source`` of an event that is done, but whose result was too large."""
 
 _NEVER: Final = 0.0
 _ALWAYS: Final = 1e18
@@ -71,7 +70,7 @@ def outcome(queue: str, event_id: str) -> Row | None:
 
 def why_not_kept(row: Row) -> str:
     """Returns why the row of an event that is done lacks its result, or an empty string."""
-    return row.source if row.source.startswith(_NOT_KEPT) else ""
+    return row.source if row.source.startswith(NOT_KEPT) else ""
 
 
 class KeptResults(Extension):
@@ -85,20 +84,19 @@ class KeptResults(Extension):
 
         def keep(attempt: Attempt) -> Any:
             returned = handler(attempt)
-            if seconds := assignment.for_event(attempt.messages[0].headers).options.keep_results:
-                _keep(queue, attempt.messages[0], returned, seconds)
+            if (keeping := _keeping(assignment, attempt)) is not None:
+                _keep(keeping, attempt.messages[0], returned)
             return returned
 
         async def keep_async(attempt: Attempt) -> Any:
             import asyncio
 
             returned = await handler(attempt)
-            options = assignment.for_event(attempt.messages[0].headers).options
-            if not options.keep_results:
+            if (keeping := _keeping(assignment, attempt)) is None:
                 return returned
-            store = partial(_keep, queue, attempt.messages[0], returned, options.keep_results)
+            store = partial(_keep, keeping, attempt.messages[0], returned)
             database = current().database
-            if database is not None and broker().results is None and options.once:
+            if database is not None and broker().results is None and keeping.options.once:
                 await database.bridge(queue).run(store)  # in the worker's transaction, which a thread cannot use
             else:
                 await asyncio.to_thread(store)
@@ -140,17 +138,31 @@ def check_table(queue: str) -> None:
     results(queue).one("")
 
 
-def _keep(queue: str, event: Message, returned: Any, seconds: float) -> None:
-    """Stores a result for ``seconds``. If it is too large, the event is done all the same, and the reason is stored
-    instead. Raises Bury if it is not JSON: that is a mistake in the worker, which a retry would repeat."""
-    why = ""
-    try:
-        body = encoded(returned, max(MAX_REPLY_BYTES, find_queue(queue).max_bytes))
-    except WrongReply as error:
-        if not error.too_large:
-            raise Bury(f"its result cannot be kept: {error}") from error
-        body, why = b"null", f"{_NOT_KEPT}{error}; return a reference to it, or raise the queue's max_bytes"
-        log.error("%s %s is done, but %s", queue, event.id, why)
-    stored = retrying_results(queue, event.epoch)
-    stored.set_own(event.id, ResultState.DONE, why, body, seconds)
+def _keeping(assignment: Assignment, attempt: Attempt) -> Assignment | None:
+    """Returns the assignment of the event's job if its result is to be kept. That of a step belongs to its flow."""
+    headers = attempt.messages[0].headers
+    own = assignment.for_event(headers)
+    return own if own.options.keep_results and h.STEP_OPTIONS not in headers else None
+
+
+def _keep(assignment: Assignment, event: Message, returned: Any) -> None:
+    """Stores a result. If it cannot be read back, the event is done all the same, and the reason is stored too."""
+    queue = assignment.queue
+    result_type = declared_result_type(getattr(assignment.target, "function", None))
+    value = result_type.store(returned, max(MAX_REPLY_BYTES, queue.max_bytes))
+    source = NOT_KEPT + value.problem if value.problem else ""
+    if source:
+        log.error("%s %s is done, but %s", queue.name, event.id, source)
+    stored = retrying_results(queue.name, event.epoch)
+    stored.set_own(event.id, ResultState.DONE, source, value.body, assignment.options.keep_results or 0.0)
     stored.clean()
+
+
+@lru_cache(1000)
+def declared_result_type(function: Callable[..., Any] | None) -> ValueType:
+    """Returns the type by which the result of a job or a flow is stored. An annotation that cannot be used is
+    ignored here, and reported to whoever asks for the result."""
+    try:
+        return ANY if function is None else ValueType(type_hint(function, "return"))
+    except (NameError, DeclarationError):
+        return ANY

@@ -82,6 +82,10 @@ _BEGINNING: Final = f"""
 SELECT event FROM results WHERE queue = %s AND step = '' AND state IN {_NOT_ENDED} AND substr(event, 1, %s) = %s
 LIMIT %s
 """  # noqa: S608
+_LIVE: Final = f"""
+SELECT 1 FROM results WHERE queue = %s AND step = '' AND substr(event, 1, %s) = %s
+AND state IN ({FlowState.WAITING:d}, {FlowState.RUNNING:d}, {FlowState.SLEEPING:d}) LIMIT 1
+"""  # noqa: S608
 # MySQL does not delete from a table that it selects from, unless another SELECT is around that.
 _FORGET_FLOWS: Final = """
 DELETE FROM results WHERE queue = %s AND event IN (
@@ -293,6 +297,10 @@ class Results:
         """Returns the ids that begin with ``text``, of flows that have not ended."""
         found = self._rows(_BEGINNING, self._queue, len(text), text, limit)
         return [str(event) for (event,) in found]
+
+    def has_live_flow(self, prefix: str) -> bool:
+        """Returns whether a flow whose id has this prefix has begun, and has neither ended nor died."""
+        return bool(self._rows(_LIVE, self._queue, len(prefix), prefix))
 
     def copy_to(self, other: "Results") -> Iterator[str]:
         """Copies the queue's rows to another table, and yields the ids of their events. Existing rows are kept."""

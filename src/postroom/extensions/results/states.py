@@ -7,6 +7,9 @@ A step's row has a ``StepState``. An event's own row has a ``FlowState`` if its 
 from enum import IntEnum
 from typing import Final
 
+NOT_KEPT: Final = "its result was not kept: "
+"""The beginning of the ``source`` of an event that is done, but whose result cannot be read back."""
+
 
 class FlowState(IntEnum):
     """The state of a flow. ``flows.machine`` has all transitions::
@@ -73,7 +76,7 @@ class ResultState(IntEnum):
     """
 
     DONE = 2
-    """``body`` is what the worker returned. If that was too large, it is ``null``, and ``source`` says so."""
+    """``body`` is what the worker returned. If that cannot be kept, ``source`` says why: see ``NOT_KEPT``."""
     BURIED = 3
     """``body`` is the reason of the dead letter. If ``source`` says so, it is why the event was discarded instead."""
     OPEN = 4

@@ -22,6 +22,7 @@ from postroom.brokers.base import Broker
 from postroom.core.queues import registry, unused_broker
 from postroom.core.queues.project import packages
 from postroom.core.runtime import runtime
+from postroom.core.runtime.configuration import unknown_variables
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
@@ -58,6 +59,8 @@ def diagnose_application() -> Iterator[Finding]:
         yield Finding.problem("application", str(error))
         return
     yield from _settings(current)
+    for sentence in unknown_variables():
+        yield Finding.warning("environment", sentence)
     yield from _schedules()
     try:
         for outbox in read_outboxes():

@@ -1,16 +1,17 @@
 """Publishing inside and outside transactions, with real commits."""
 
+import asyncio
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import connections, transaction
 from django.test import AsyncClient, Client
 
-from postroom import queue_json_publish, queue_json_publish_many
+from postroom import acancel_event, aqueue_json_publish, queue_json_publish, queue_json_publish_many
 from postroom.errors import WrongPayload
 from postroom.testing.room import Room
 
@@ -37,6 +38,30 @@ def rolled_back() -> Iterator[None]:
 
 def test_at_once_outside_a_transaction(postroom: Room) -> None:
     assert len(invite("a@x")) == 26
+    assert emails(postroom) == ["a@x"]
+
+
+def test_async_code_joins_the_transaction_of_its_caller(postroom: Room) -> None:
+    with rolled_back():
+        async_to_sync(aqueue_json_publish)("invites", {"email": "no@x"})
+    with transaction.atomic():
+        event_id = async_to_sync(aqueue_json_publish)("invites", {"email": "a@x"})
+        assert emails(postroom) == []
+    assert emails(postroom) == ["a@x"]
+    with rolled_back():
+        assert async_to_sync(acancel_event)("invites", event_id) is None
+    assert async_to_sync(acancel_event)("invites", event_id) is True
+
+
+def test_a_plain_view_under_asgi_may_run_a_loop_of_its_own(postroom: Room) -> None:
+    def view() -> None:
+        asyncio.run(asyncio.wait_for(aqueue_json_publish("invites", {"email": "a@x"}), 10))
+
+    async def request() -> None:
+        async with ThreadSensitiveContext():
+            await sync_to_async(view)()
+
+    asyncio.run(request())
     assert emails(postroom) == ["a@x"]
 
 

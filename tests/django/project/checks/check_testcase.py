@@ -53,6 +53,15 @@ class InTestCase(PostroomMixin, TestCase):
         self.drain()
         assert done == [1, 2]
 
+    def test_captured_callbacks_run_once(self) -> None:
+        def invite() -> None:
+            queue_json_publish("invites", {"email": "ada@example.com"})
+
+        with self.captureOnCommitCallbacks(execute=True) as callbacks:
+            transaction.on_commit(invite)
+        assert callbacks[0] == invite
+        assert self.drain() == Drained(done=2)
+
     def test_the_database_is_as_the_test_left_it(self) -> None:
         self.drain()
         assert Guest.objects.count() == 2

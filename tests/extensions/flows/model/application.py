@@ -1,33 +1,32 @@
 """Runs a program as a real flow."""
 
+import copy
 import inspect
 import time
 from datetime import UTC, datetime
 from functools import partial
 
-import postroom
-from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow
+from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow, job
 from postroom.core.queues import registry
+from postroom.extensions.flows.lookahead import Lookahead
 
 from . import mail, sms
 from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, perform, position
 from .programs import HOUR, Added, Children, Nested, Parallel, Restart, Sleep, Step, Try, Wait
-
-RELEASED_API = not hasattr(postroom, "AsyncRun")
-"""With ``PYTHONPATH`` set to a checkout from before flows were rebuilt, the test shows the faults of that code."""
 
 ORDER = 7
 LIMITS = {"max_attempts": MAX_ATTEMPTS, "max_crashes": MAX_ATTEMPTS, "backoff": 1}
 FLOWS = {False: "model_plain", True: "model_async"}
 """The queues of the flows, by whether they are async."""
 JOBS = "model_jobs"
+ITEMS = "model_items"
 
 
 def declare():
     """Declares the workers. The payload of a flow is its name and its number of restarts, as in ``f/0``."""
 
     @assign_queue(Queue(JOBS, str, **LIMITS))
-    def job(where: str):
+    def consume(where: str):
         return item(where)
 
     @flow(Queue(FLOWS[False], str, **LIMITS))
@@ -37,14 +36,18 @@ def declare():
         except StopIteration as stop:
             return stop.value
 
-    if not RELEASED_API:
+    @flow(Queue(FLOWS[True], str, **LIMITS), timeout=24 * HOUR)  # No pause of a history may end a step.
+    async def asynchronous(run, payload: str):
+        return await Function(run, payload).call()
 
-        @flow(Queue(FLOWS[True], str, **LIMITS), timeout=24 * HOUR)  # No pause of a history may end a step.
-        async def asynchronous(run, payload: str):
-            return await Function(run, payload).call()
+    job(ITEMS, **LIMITS)(item_as_job)
 
 
 def item(where):
+    return perform("item", where)
+
+
+def item_as_job(where: str):
     return perform("item", where)
 
 
@@ -76,6 +79,10 @@ class Function:
         self.payload = payload
         self.name, _, self.restarts = payload.rpartition("/")
         self.journal = Journal.current
+        if isinstance(run._execution, Lookahead):  # Its results are guesses, which the journal must not see.
+            self.journal = copy.copy(Journal.current)
+            self.journal.observe = lambda where, outcome: None
+            self.journal.kept, self.journal.deadlines = set(), {}
         self.flow = self.journal.flows[self.name]
         self.result = []
         self.failures = []
@@ -150,7 +157,8 @@ class Function:
                 options = {"return_exceptions": node.return_exceptions}
                 if node.how == "all":
                     return run.all(*(partial(item, each) for each in items), **options)
-                return run.each(registry.find_queue(JOBS) if node.how == "queue" else item, items, **options)
+                function = {"queue": registry.find_queue(JOBS), "job": item_as_job, "each": item}[node.how]
+                return run.each(function, items, **options)
             case Children():
                 queue = registry.find_queue(FLOWS[node.programs[0].is_async])
                 names = [f"{where}[{index}]" for index in range(len(node.programs))]

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from postroom import Retry
+from postroom.base.policy.report import Running, WorkerReport
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession, QueuedEvent, copied
 from postroom.core.consumer.inline import InlineConsumer
@@ -116,8 +117,16 @@ class WatchedSession(Session):
     def ask(self, question):
         """Answers at once, because the world may have stopped the consumer's process."""
         answer = Future()
-        answer.set_result(self._listener.asked(question))
+        answer.set_result(self._reports() if isinstance(question, list) else self._listener.asked(question))
         return answer
+
+    def _reports(self):
+        """Returns what a whole consumer would report of its running event."""
+        deliveries = [event.delivery for event in self.consumer.deliveries.in_flight.running()]
+        return [
+            WorkerReport(str(id(self)), queue, 0.0, 1, None, 0.0, 0, 1, None, None, running=[running])
+            for queue, running in ((its.queue, Running(its.message.id, 0.0, None, 0)) for its in deliveries)
+        ]
 
     async def note(self, delivery, headers):
         self._loop.call_soon(self.consumer.stop_if_retrying)

@@ -44,6 +44,7 @@ class Execution:
     actor: Actor
     requeues: int
     key: str | None
+    is_running: bool = True
     returned: bool = False
     result: str | None = None
     error: str = ""
@@ -121,6 +122,7 @@ class Journal:
         number = len(earlier)
         self.steps_started += 1
         self.tick()
+        execution.is_running = False
         behaviour = execution.error = self.behaviours.get(where, "works")
         if behaviour == "drops":
             raise Drop
@@ -180,8 +182,15 @@ class Journal:
         if outcome is None and self.behaviours.get(where) == "silent":  # No statement shows whose result it stores.
             self.checkpointed.setdefault(where, time.time())
         if outcome == CANCELLED:
+            self._check_items_have_ended(where)
             self.flows[where.rpartition("/")[0]].compensates = True
         self.outcomes[where], self.observed[where] = outcome, time.time()
+
+    def _check_items_have_ended(self, where):
+        """A step that is cancelled has no running item or child. Faults can make copies that nobody waits for."""
+        for at, executions in self.executions.items():
+            if at.startswith(f"{where}[") and not self.faults and not self.requeues:
+                self.require(not any(run.is_running for run in executions), f"{where} compensates while {at} runs")
 
 
 def perform(function, where=None):

@@ -44,7 +44,8 @@ class Nested(Node):
 
 
 class Parallel(Node):
-    """Runs an item for each behaviour. ``how`` is ``each``, ``all``, or ``queue`` for the worker of another queue."""
+    """Runs an item for each behaviour. ``how`` is ``each``, ``all``, ``job`` for a job with options, or ``queue`` for
+    the worker of another queue."""
 
     behaviours: tuple[str, ...] = ("works",)
     how: str = "each"

@@ -46,35 +46,32 @@ LOOK_ALIKES = {"mail": "sms", "partial": "other partial", "lambda": "other lambd
 
 
 @st.composite
-def cases(draw, released_api=False):
-    """Draws a program and a history. With ``released_api``, they have only what flows could do before they were
-    rebuilt."""
-    drawer = Drawer(lambda least, most: draw(st.integers(least, most)), released_api)
-    return drawer.case()
+def cases(draw):
+    """Draws a program and a history."""
+    return Drawer(lambda least, most: draw(st.integers(least, most))).case()
 
 
 class Drawer:
     """``integer`` draws a number between two bounds, which are included."""
 
-    def __init__(self, integer, released_api):
+    def __init__(self, integer):
         self.integer = integer
         self.size = 0
-        self.released_api = released_api
         self.favourite = self.one(*LOOK_ALIKES)
         """The function of most steps. Most added steps look like it."""
         statements, incidents = self.one(*THEMES)
         if self.one(False, True, True):  # More is promised for a history without faults.
             weight = sum(incidents.values()) // 4
             incidents = incidents | {kind: weight * its for kind, its in FAULTS.items()}
-        self.statements = _without(statements, Restart) if released_api else statements
-        self.incidents = _without(incidents, Cancel) if released_api else incidents
+        self.statements = statements
+        self.incidents = incidents
 
     def case(self):
         program, history = self.program(depth=2), self.history()
         if self.incidents.get(Deploy, 0) > 1 and self.one(False, True):
             # A deploy adds a step just before one that is between two attempts.
             step = Step(self.one("mail", self.favourite), self.one("flaky", "failing", "broken", "works"))
-            added = Added(self.one("mail", LOOK_ALIKES[step.function]), self.new(False, False, True))
+            added = Added(self.one("mail", LOOK_ALIKES[step.function]), self.one(False, False, True))
             program = replace(program, body=(added, step, *program.body))
             history = replace(history, incidents=(Deploy(between_attempts=True), *history.incidents))
         return program, history
@@ -82,7 +79,7 @@ class Drawer:
     def program(self, depth):
         """Draws a program whose children are nested at most ``depth`` deep."""
         statements = self.statements if depth else _without(self.statements, Children)
-        return Program(self.block(statements, 1, 2 + depth, depth), self.new(False, True))
+        return Program(self.block(statements, 1, 2 + depth, depth), self.one(False, True))
 
     def block(self, statements, least, most, depth):
         found = []
@@ -94,21 +91,21 @@ class Drawer:
         self.size += 1
         kind = self.weighted(statements) if self.size <= MAX_STATEMENTS else Step
         if kind is Step:
-            other = self.one(*LOOK_ALIKES, self.new("mail", "named", "coroutine"))
+            other = self.one(*LOOK_ALIKES, self.one("mail", "named", "coroutine"))
             return Step(self.one(self.favourite, other), self.behaviour(drops=1))
         if kind is Added:
             return Added(
                 self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail")),
-                self.new(False, False, True),
+                self.one(False, False, True),
             )
         if kind is Wait:
-            names = self.one(NAMES[:1], NAMES[1:], self.new(NAMES[:1], NAMES))
-            return Wait(names, self.one(None, 60, HOUR, MONTH, 0), self.new(False, False, True))
+            names = self.one(NAMES[:1], NAMES[1:], self.one(NAMES[:1], NAMES))
+            return Wait(names, self.one(None, 60, HOUR, MONTH, 0), self.one(False, False, True))
         if kind is Sleep:
-            return Sleep(self.one(60, HOUR, MONTH, 0), self.new(False, False, True))
+            return Sleep(self.one(60, HOUR, MONTH, 0), self.one(False, False, True))
         if kind is Parallel:
             behaviours = self.several(self.behaviour, 1, 3)
-            return Parallel(behaviours, self.one("each", "all", "queue"), self.one(False, False, True))
+            return Parallel(behaviours, self.one("each", "all", "queue", "job"), self.one(False, False, True))
         if kind is Children:
             return Children(self.several(lambda: self.program(depth - 1), 1, depth))
         if kind is Try:
@@ -135,7 +132,7 @@ class Drawer:
             return kind(after, self.one(100, 2 * HOUR, MONTH))
         if kind is Notify:
             name, flow, deadline = self.one(*NAMES), self.one(0, 0, 1, 2), self.one(None, None, -1, 1)
-            return Notify(after, name, flow, deadline, self.new(None, None, "first", "first", "second"))
+            return Notify(after, name, flow, deadline, self.one(None, None, "first", "first", "second"))
         if kind is Cancel:
             return Cancel(after, self.one(0, 0, 1, 2))
         if kind is Requeue:
@@ -152,10 +149,6 @@ class Drawer:
 
     def one(self, *values):
         return values[self.integer(0, len(values) - 1)]
-
-    def new(self, released, *others):
-        """Draws one of the values, of which only the first works with the released API."""
-        return released if self.released_api else self.one(released, *others)
 
     def weighted(self, weights):
         return self.one(*(value for value, weight in weights.items() for _ in range(weight)))

@@ -13,7 +13,7 @@ from django.db.models import F
 from django.test import Client
 from django.utils.formats import date_format
 
-from postroom import Queue, Tick, assign_queue, current_event, job, queue_json_publish
+from postroom import Queue, Tick, assign_queue, cron, current_event, job, queue_json_publish
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.django.checks import check_declarations
@@ -314,6 +314,21 @@ def test_a_doubtful_schedule_in_code_is_a_warning_of_the_checks() -> None:
     finally:
         runtime.swap(previous)
     assert "Thursdays" in found.msg
+
+
+@pytest.mark.parametrize(
+    ("zone", "given", "warns"),
+    [("Europe/Berlin", {}, True), ("Europe/Berlin", {"timezone": "UTC"}, False), ("UTC", {}, False)],
+)
+def test_a_cron_without_a_zone_is_a_warning_outside_utc(settings: Any, zone: str, given: Any, warns: bool) -> None:
+    settings.TIME_ZONE = zone
+    previous = runtime.swap(runtime.current().copy())
+    try:
+        assign_queue("mornings", every=cron("0 7 * * *", **given))(lambda tick: None)
+        found = [message.msg for message in check_declarations() if message.id == "postroom.W017"]
+    finally:
+        runtime.swap(previous)
+    assert ["'mornings' names no time zone" in message for message in found] == [True] * warns
 
 
 def test_the_admin(postroom: Any, client: Client) -> None:

@@ -1,34 +1,37 @@
-"""Converts the results and arguments of steps to JSON and back, so that every replay sees the same values.
+"""Converts results, and the arguments of parallel steps, to JSON and back. It uses the codec of jobs' arguments.
 
-An annotation decides the type. Where there is none, a *shape* is stored beside the JSON. It records the places of
-values that JSON would turn into others, such as a ``datetime``, a set or an integer key.
+An annotation decides the type. Where a step has none, a *shape* is stored beside the JSON, so that every replay sees
+the same values. It records the places of values that JSON would turn into others, such as a ``datetime``, a set or an
+integer key.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
+from pathlib import Path, PurePath
 from pkgutil import resolve_name
 from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
 import msgspec
+from msgspec import Struct
 from msgspec.inspect import type_info
 
-from postroom.base.wire.codec import (
+from .codec import (
     TOO_DEEP,
     BadBody,
     Codec,
-    has_nan,
-    is_pydantic,
+    arguments_type,
+    decoded_by_pydantic,
+    fields_of,
     mentions_pydantic,
     name_of,
-    with_models,
+    refuse_unknown,
 )
-from postroom.base.wire.reply import WrongReply
-
-from .fingerprint import fields_of
+from .reply import WrongReply, check_result, encoded
 
 _SCALARS: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
@@ -37,6 +40,8 @@ _PLAIN: Final = (str, int, float, bool, type(None))
 _SAFE_STRING: Final = "django.utils.safestring:SafeString"
 _VAGUE: Final = (Any, object, dict, list, set, frozenset)
 """Annotations that do not say what is inside."""
+_ENVELOPE: Final = b'{"result":'
+"""A result goes through the codec as the only argument of a call, whose JSON begins with this."""
 
 
 class SortedSet(set[Any]):
@@ -83,47 +88,68 @@ def in_order(items: Iterator[Any]) -> list[Any]:
         return sorted(listed, key=repr)
 
 
+class StoredValue(Struct, frozen=True):
+    """A result as it is stored. If it cannot be read back as it was returned, ``problem`` says why. ``body`` is then
+    its plain JSON, or ``null`` if it has none."""
+
+    body: bytes
+    shape: str = ""
+    problem: str = ""
+
+
 class ValueType:
     """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON."""
 
     def __init__(self, annotation: Any) -> None:
         self.annotation = annotation
         self._is_vague = _is_vague(annotation)
-        self._decode: Callable[[bytes], Any]
-        if mentions_pydantic(annotation):
-            self._decode = Codec(annotation).decode
-        elif isinstance(annotation, type) and issubclass(annotation, str) and hasattr(annotation, "__html__"):
-            self._decode = lambda body: annotation(msgspec.json.decode(body, type=str))
-        else:
-            Codec(Any if annotation is object else annotation)
-            self._decode = msgspec.json.Decoder(annotation, dec_hook=_nested_model).decode
-        self._has_sets = may_contain_sets(annotation)
+        self._codec: Codec[dict[str, Any]] = Codec(arguments_type(name_of(annotation), {"result": annotation}))
+        by_pydantic = decoded_by_pydantic(self._codec.type)
+        if not by_pydantic and annotation is not object:
+            refuse_unknown(annotation)
+        self._has_sets = by_pydantic or may_contain_sets(annotation)
+
+    def store(self, value: Any, max_bytes: int) -> StoredValue:
+        """Returns what to store for a function that has returned this value. It raises nothing, because the
+        function's work is done."""
+        try:
+            return StoredValue(*self.encode(value, max_bytes))
+        except WrongReply as error:
+            problem = str(error)
+        with suppress(WrongReply):
+            return StoredValue(encoded(value, max_bytes), problem=problem)
+        return StoredValue(b"null", problem=problem)
 
     def encode(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
         """Returns the JSON of a value and its shape. Raises WrongReply unless ``decode`` will accept them."""
-        body = encoded(value, max_bytes)
         try:
+            body = encoded(value, max_bytes) if self.annotation is Any else self._validated(value, max_bytes)
             shape = shape_of(value) if self._is_vague or isinstance(value, str) else None
-            decoded = value if self.annotation is Any else self.decode(body, "")
-            if get_args(self.annotation) and mentions_pydantic(self.annotation):
-                _check_classes(value, decoded)
         except RecursionError:
             raise WrongReply(f"the result {TOO_DEEP}") from None
-        except BadBody as error:
-            raise WrongReply(f"its result does not fit the annotation {name_of(self.annotation)}: {error}") from error
         return body, "" if shape is None else msgspec.json.encode(shape).decode()
+
+    def _validated(self, value: Any, max_bytes: int) -> bytes:
+        try:
+            enveloped, _ = self._codec.round_trip({"result": value})
+        except (BadBody, TypeError, ValueError, OverflowError) as error:
+            encoded(value, max_bytes)  # It explains a value that is no JSON at all.
+            raise WrongReply(f"the result does not fit the annotation {name_of(self.annotation)}: {error}") from error
+        body = enveloped[len(_ENVELOPE) : -1]
+        check_result(value, body, max_bytes)
+        return body
 
     def decode(self, body: bytes, shape: str) -> Any:
         """Returns the value for the JSON and the shape that ``encode`` has returned. Raises BadBody if they do not
         fit the annotation."""
-        try:
-            if shape:
+        if shape:
+            try:
                 value = restored(msgspec.json.decode(body), msgspec.json.decode(shape))
-                if self._is_vague or (isinstance(value, str) and self.annotation is str):
-                    return value
-            value = self._decode(body)
-        except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise BadBody(str(error)) from error
+            except (msgspec.DecodeError, ValueError, RecursionError) as error:
+                raise BadBody(str(error)) from error
+            if self._is_vague or (isinstance(value, str) and self.annotation is str):
+                return value
+        value = self._codec.decode(b"%b%b}" % (_ENVELOPE, body))["result"]
         return with_sorted_sets(value) if self._has_sets else value
 
 
@@ -150,54 +176,6 @@ def _is_vague(annotation: Any) -> bool:
     return annotation in _VAGUE or (is_container and bool(inside) and all(map(_is_vague, inside)))
 
 
-def _check_classes(value: Any, decoded: Any) -> None:
-    """Raises BadBody if a union has turned a model into another one with the same fields."""
-    if isinstance(value, list | tuple) and isinstance(decoded, list | tuple):
-        for pair in zip(value, decoded, strict=False):
-            _check_classes(*pair)
-    elif isinstance(value, dict) and isinstance(decoded, dict):
-        _check_classes(list(value.values()), list(decoded.values()))
-    elif is_pydantic(type(value)) and not isinstance(value, type(decoded)):
-        names = f"{type(value).__name__} would be read as {type(decoded).__name__}"
-        raise BadBody(f"{names}: give each of them a Literal field that tells them apart")
-
-
-def encoded(value: Any, max_bytes: int) -> bytes:
-    """Returns a result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
-    try:
-        body = _encode(value)
-    except RecursionError:
-        raise WrongReply(f"the result {TOO_DEEP}, or it contains itself") from None
-    except (BadBody, TypeError, ValueError, OverflowError) as error:
-        raise WrongReply(
-            f"a {type(value).__qualname__} is not JSON ({error}): use ids, or text and numbers"
-        ) from error
-    if b"null" in body and has_nan(value):
-        raise WrongReply("JSON cannot carry NaN or infinity")
-    if len(body) > max_bytes:
-        raise WrongReply(f"the result is {len(body)} bytes as JSON, and the queue's max_bytes is {max_bytes}")
-    return body
-
-
-def _to_json(value: Any) -> Any:
-    try:
-        return with_models(value)
-    except TypeError:
-        raise TypeError(f"there is no JSON for {type(value).__qualname__}") from None
-
-
-_encode: Final = msgspec.json.Encoder(enc_hook=_to_json).encode
-
-
-def _nested_model(kind: Any, data: Any) -> Any:
-    """Decodes a pydantic model that is a field of a dataclass or a struct."""
-    if not is_pydantic(kind):
-        if isinstance(data, kind):
-            return data
-        raise ValueError(f"{name_of(kind)} cannot be read from JSON")
-    return Codec(kind).decode(msgspec.json.encode(data))
-
-
 ANY: Final = ValueType(Any)
 """The type of parameters and results without an annotation."""
 
@@ -218,6 +196,8 @@ def shape_of(value: Any) -> Any:
         return {"list": inside} if (inside := _shapes(iter(value))) else None
     if f"{kind.__module__}:{kind.__qualname__}" == _SAFE_STRING:
         return "SafeString"
+    if isinstance(value, PurePath):
+        return "Path"
     return None if isinstance(value, int | float) else _scalar(value)
 
 
@@ -234,6 +214,8 @@ def restored(data: Any, shape: Any) -> Any:
     match shape:
         case "SafeString":
             return resolve_name(_SAFE_STRING)(data)
+        case "Path":
+            return Path(data)
         case str(name):
             return msgspec.convert(data, _SCALARS[name], strict=False)
         case {"keys": keys, "values": values}:

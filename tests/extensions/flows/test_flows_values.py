@@ -14,10 +14,10 @@ from django.utils.safestring import SafeString, mark_safe
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from postroom import Queue, StepFailed, event_status, flow, notify_flow, queue_json_publish
+from postroom import Queue, event_status, flow, notify_flow, queue_json_publish
+from postroom.base.wire.values import ANY
 from postroom.errors import DeclarationError
-from postroom.extensions.flows.values import ANY
-from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
+from tests.extensions.flows.effects import broken, do, effects, result_of
 
 
 class Item(pydantic.BaseModel):
@@ -155,22 +155,18 @@ def tracking_number(_) -> str:
 
 
 @pytest.mark.parametrize("parallel", [False, True])
-def test_a_result_that_does_not_fit_is_not_stored(postroom, parallel):
+def test_plain_json_that_does_not_fit_the_annotation_arrives_with_a_warning(postroom, parallel, caplog):
     @flow("shop")
     def sell(run):
-        return run.each(tracking_number, [0])[0] if parallel else run.step(tracking_number, 0)
+        number = run.each(tracking_number, [0])[0] if parallel else run.step(tracking_number, 0)
+        run.sleep(1)
+        return number is None
 
     broken.add("carrier")
-    event = queue_json_publish("shop", None)
-    postroom.drain(raises=False)
-    error = event_status("shop", event).error
-    assert "'tracking_number'" in error
-    assert "does not fit the annotation str" in error
-    assert (StepFailed.__name__ in error) == parallel
-    broken.clear()
-    requeue("shop")
+    event = sell.enqueue()
     postroom.drain()
-    assert (event_status("shop", event).result, effects) == ("parcel-7", ["asked", "asked"])
+    assert (sell.result(event), effects) == (True, ["asked"])
+    assert "step 'tracking_number' is done, but the result does not fit the annotation str" in caplog.text
 
 
 def test_payloads_and_notifications_may_contain_pydantic_models(postroom):
@@ -212,7 +208,7 @@ def decide() -> Item | Refund:
 
 
 def test_a_union_that_would_change_the_class_is_refused(postroom):
-    flow("shop")(lambda run: run.step(decide))
+    flow("shop")(lambda run: bool(run.step(decide)))
     queue_json_publish("shop", None)
     with pytest.raises(DeclarationError, match="Refund would be read as Item"):
         postroom.drain()

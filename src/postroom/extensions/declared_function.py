@@ -1,0 +1,128 @@
+"""The function of a job or a flow, as its module has it after all decorators have been applied."""
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from types import FrameType
+from typing import Any, Final
+
+from postroom.extend import Queue, await_on_loop, queues_by_code
+
+from .enqueuer import Enqueuer, Payloads
+
+MAX_DECORATORS: Final = 100
+
+_ATTRIBUTE: Final = "_postroom_declared"
+
+
+class DeclaredFunction:
+    """Calls a job or a flow as a direct call would, with the decorators that stand above ``@job`` or ``@flow``.
+
+    Those are applied after the declaration, so each call looks the function up by its name. ``has_own_queue`` says
+    whether a flow that calls the function must publish the call, because it has options or is a flow itself.
+    """
+
+    queue: Queue[Any]
+    _payloads: Payloads
+
+    def __init__(self, function: Callable[..., Any], has_own_queue: bool, is_flow: bool = False) -> None:
+        self.function = function
+        self.has_own_queue = has_own_queue
+        self.is_flow = is_flow
+        self._defined = inspect.unwrap(function)
+        scope, _, path = function.__qualname__.rpartition(".<locals>.")
+        self._name, *self._attributes = path.split(".")
+        self._globals: Mapping[str, Any] = getattr(self._defined, "__globals__", {})
+        self._frame = _frame_of(scope) if scope else None
+
+    def attach(self, queue: Queue[Any], payloads: Payloads) -> None:
+        """Gives the function the methods that enqueue it."""
+        self.queue = queue.for_calls() if payloads.by_name else queue
+        self._payloads = payloads
+        vars(self.function)[_ATTRIBUTE] = self
+        Enqueuer(queue, payloads, {}).attach(self.function)
+        if (code := getattr(self._defined, "__code__", None)) is not None:
+            queues_by_code[code] = queue.name
+
+    def payload_of(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Returns the payload that ``enqueue`` would publish. Raises WrongPayload."""
+        return self._payloads.of_call(args, kwargs)
+
+    def outermost(self) -> Callable[..., Any]:
+        """Returns what the function's name refers to if that wraps the function, and otherwise the function."""
+        named = (self._globals if self._frame is None else self._frame.f_locals).get(self._name)
+        for attribute in self._attributes:
+            named = getattr(named, attribute, None)
+        if named is not self.function and callable(named) and _wraps(named, self.function):
+            return named  # type: ignore[no-any-return]
+        return self.function
+
+    def call(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Calls the function from a synchronous worker. A plain decorator of an async function returns a coroutine,
+        which runs on the workers' loop."""
+        result = self.outermost()(*args, **kwargs)
+        if result is not None and inspect.isawaitable(result):
+            return await_on_loop(result)
+        return result
+
+    async def call_async(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Calls the function from an async worker. A plain decorator runs on a thread, because it may block or start
+        a loop of its own."""
+        function = self.outermost()
+        if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
+            return await function(*args, **kwargs)
+        result = await _in_thread(partial(function, *args, **kwargs))
+        return await result if isinstance(result, Awaitable) else result
+
+
+def declaration_of(function: object) -> DeclaredFunction | None:
+    """Returns the declaration of a job or a flow. Returns None for anything else, also for a wrapper with another
+    name to which ``functools.wraps`` has copied the job's attributes."""
+    declared = getattr(function, _ATTRIBUTE, None)
+    if isinstance(declared, DeclaredFunction) and (function is declared.function or function is declared.outermost()):
+        return declared
+    return None
+
+
+def _frame_of(qualified_name: str) -> FrameType | None:
+    """Returns the frame of the calling function with this name, such as an app factory that declares jobs."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_qualname != qualified_name:
+        frame = frame.f_back
+    return frame
+
+
+def _wraps(wrapper: object, function: object) -> bool:
+    """Returns whether ``wrapper`` leads to ``function``, through ``__wrapped__`` or the variables of closures."""
+    pending = [wrapper]
+    for candidate in pending:
+        if candidate is function:
+            return True
+        if len(pending) > MAX_DECORATORS:
+            break
+        if (wrapped := getattr(candidate, "__wrapped__", None)) is not None:
+            pending.append(wrapped)
+        elif inspect.isfunction(candidate):
+            for cell in candidate.__closure__ or ():
+                with suppress(ValueError):  # The variable has no value yet.
+                    if inspect.isfunction(cell.cell_contents):
+                        pending.append(cell.cell_contents)
+    return False
+
+
+async def _in_thread(call: Callable[[], Any]) -> Any:
+    """Returns ``call()``, which runs on a thread. The task gets the context variables that it has set."""
+    import asyncio
+
+    def call_and_copy() -> tuple[Any, Any]:
+        return call(), copy_context()
+
+    before = copy_context()
+    result, after = await asyncio.to_thread(call_and_copy)
+    for variable, value in after.items():
+        if not variable.name.startswith("postroom") and (variable not in before or before[variable] is not value):
+            variable.set(value)
+    return result

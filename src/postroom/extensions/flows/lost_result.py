@@ -1,0 +1,100 @@
+"""The result of a step that has finished, but has returned something that cannot be stored.
+
+The step must not run again, and many flows never use what a step returns. So the checkpoint records the problem, and
+the flow gets a stand-in that raises only when it is used. Plain JSON that merely contradicts the annotation, such as
+None for ``str``, is returned as it is.
+"""
+
+import inspect
+import logging
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+import msgspec
+
+from postroom.base.wire.values import ANY, StoredValue, ValueType
+from postroom.errors import DeclarationError
+
+log = logging.getLogger("postroom")
+
+USES: Final = """
+    abs add and bool bytes call contains eq float floordiv format ge getitem gt hash index int invert iter le len lt
+    mod mul ne neg or pos pow radd rand rfloordiv rmod rmul ror round rsub rtruediv setitem str sub
+    truediv xor
+""".split()  # noqa: SIM905
+"""The special methods by which code can use a value, besides its attributes."""
+
+_PREFIX: Final = '{"lost":'
+"""Begins the shape of such a result. Release 0.4 ignores this shape, and returns the body."""
+_UNCHECKED: Final = '{"unchecked":true}'
+
+
+def store(step: str, result_type: ValueType, value: Any, max_bytes: int) -> tuple[bytes, str]:
+    """Returns the body and the shape of a step's result, and logs a warning if it cannot be stored. Raises
+    DeclarationError for a coroutine or a generator, because the step's work is not done."""
+    if inspect.isawaitable(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
+        getattr(value, "close", lambda: None)()
+        raise DeclarationError(
+            f"step {step!r} has returned a {type(value).__name__}, so it has not run. An async function can only "
+            "be a step of an async flow, and a generator must be turned into a list"
+        )
+    stored = stored_value(result_type, value, max_bytes)
+    if stored.problem and _is_plain(value, stored.body):
+        log.warning("step %r is done, but %s", step, stored.problem)
+        return stored.body, _UNCHECKED
+    if stored.problem:
+        log.warning("step %r is done, but its flow fails if it uses the result: %s", step, stored.problem)
+    shape, body = checkpoint_of(stored)
+    return body, shape
+
+
+def _is_plain(value: Any, body: bytes) -> bool:
+    parsed = ANY.decode(body, "")
+    return type(parsed) is type(value) and (value is None or body != b"null") and parsed == value
+
+
+def stored_value(result_type: ValueType, value: Any, max_bytes: int) -> StoredValue:
+    """Returns what to store for the result of a step or a flow, which may pass on a lost one."""
+    if isinstance(value, LostResult):
+        return StoredValue(b"null", problem=f"it is that of step {value._step!r}, and {value._problem}")
+    return result_type.store(value, max_bytes)
+
+
+def checkpoint_of(stored: StoredValue) -> tuple[str, bytes]:
+    """Returns the shape and the body of a step's checkpoint."""
+    if stored.problem:
+        return msgspec.json.encode({"lost": stored.problem}).decode(), stored.body
+    return stored.shape, stored.body
+
+
+def load(step: str, decode: Callable[[bytes, str], Any], body: bytes, shape: str) -> Any:
+    """Returns the result in a step's checkpoint, or its stand-in. Raises BadBody."""
+    if shape.startswith(_PREFIX):
+        return LostResult(step, msgspec.json.decode(shape)["lost"])
+    return ANY.decode(body, "") if shape == _UNCHECKED else decode(body, shape)
+
+
+class LostResult:
+    """Stands for a result that was not stored. Any use of it raises DeclarationError."""
+
+    def __init__(self, step: str, problem: str) -> None:
+        self._step = step
+        self._problem = problem
+
+    def __repr__(self) -> str:
+        return f"<the lost result of step {self._step!r}>"
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._refuse()
+
+    def _refuse(self, *arguments: object) -> NoReturn:
+        raise DeclarationError(
+            f"step {self._step!r} is done, but its result cannot be used: {self._problem}. Correct the step, and "
+            "run it again with rewind_flow"
+        )
+
+
+for _use in USES:
+    setattr(LostResult, f"__{_use}__", LostResult._refuse)

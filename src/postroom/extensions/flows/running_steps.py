@@ -1,0 +1,66 @@
+"""Finds out whether items of an abandoned parallel step still run, so that a cancelled flow can wait for them.
+
+No item starts once its step is abandoned. Those that have started store nothing, so the consumers are asked.
+"""
+
+import time
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from postroom.base.policy.report import MAX_RUNNING, WorkerReport
+from postroom.base.signals import Retry
+from postroom.extend import Broker, MissingQueue
+from postroom.extensions.results.results import Results, Row
+from postroom.extensions.results.states import StepState
+
+from .failure import Abandoned
+from .fingerprint import details_in
+from .step_key import ID_PREFIX
+from .store import FlowStore
+
+ANSWER_TIMEOUT: Final = 2.0
+"""Seconds for which the consumers' answers are awaited."""
+POLL_SHARE: Final = 0.2
+"""The flow looks again after this share of the time that it has waited, within the following bounds in seconds."""
+MIN_POLL_INTERVAL: Final = 1.0
+MAX_POLL_INTERVAL: Final = 60.0
+
+
+def wait_for_items(store: FlowStore, flow: str, step: str, queues: Collection[str]) -> None:
+    """Raises Retry while an item of this step runs in one of the ``queues``, or a child flow has not ended."""
+    row = store.results.one(flow, step)
+    if row is None or row.state != StepState.FAILED:
+        return
+    waited = time.time() - msgspec.json.decode(row.body, type=Abandoned).at
+    if _has_live_children(store, row) or store.call(lambda: _is_running(store.broker, queues, row, waited)):
+        delay = min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL)
+        raise Retry(f"the flow is cancelled, and compensates when step {step!r} has ended", after=delay)
+
+
+def _has_live_children(store: FlowStore, step: Row) -> bool:
+    queues = details_in(step.source).child_queues
+    return any(Results(store.results.table, queue).has_live_flow(_prefix(step)) for queue in queues)
+
+
+def _is_running(broker: Broker, queues: Collection[str], step: Row, waited: float) -> bool:
+    consumers = {}
+    for queue in queues:
+        try:
+            consumers[queue] = broker.figures(queue).consumers
+        except MissingQueue:
+            continue
+    prefix = _prefix(step)
+    return any(_may_run(report, prefix, waited) for report in broker.reports(consumers, ANSWER_TIMEOUT, True))
+
+
+def _may_run(report: WorkerReport, prefix: str, waited: float) -> bool:
+    # A full report lists the oldest events, so it omits none that began before the step was abandoned, unless even
+    # its newest one is that old.
+    is_incomplete = len(report.running) >= MAX_RUNNING and report.running[-1].seconds > waited
+    return is_incomplete or any(running.event.startswith(prefix) for running in report.running)
+
+
+def _prefix(step: Row) -> str:
+    return f"{ID_PREFIX}{details_in(step.source).seed}-"

@@ -1,0 +1,201 @@
+"""Runs a step that is an event of its own, and stores its result for the flow.
+
+The event is either in the flow's queue of parallel steps, or in the queue of a job that the flow has called.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.policy.retry_rule import RetryRule
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.steps import StepFailure, StepReport
+from postroom.base.wire.values import ANY
+from postroom.errors import BrokerError, DeclarationError
+from postroom.extend import Attempt, Queue, broker, current, current_attempt
+from postroom.extensions.results.states import StepState
+
+from . import lost_result
+from .calling import call_in_thread, call_step, idempotent, idempotent_async
+from .definition import Definition
+from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
+from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
+from .functions import function_at, is_async, location_of, result_type, typed
+from .item_rows import ItemRows
+from .messages import Call, JobCall
+from .step_key import reported_name, step_key_in
+from .store import FlowStore
+
+Prepared = tuple[Callable[..., Any], "partial[Any]"]
+"""The function of a step, and its call."""
+
+
+class Finished(Struct, frozen=True):
+    """A step's result, which is already encoded."""
+
+    body: bytes
+    shape: str
+
+
+class StepWorker(Struct):
+    """One attempt of a step. ``queue`` has its default attempts and the limit on its result. ``path`` names its
+    function, and ``max_attempts`` is that of ``Run.options``."""
+
+    attempt: Attempt
+    queue: Queue[Any]
+    rules: Mapping[type[Exception], RetryRule]
+    path: str
+    once: bool
+    using: str | None
+    max_attempts: int | None
+
+    @property
+    def event(self) -> Message:
+        return self.attempt.messages[0]
+
+    def run(self, prepare: Callable[[], Prepared]) -> Finished | Failure:
+        """Returns the step's result, or its failure after its last attempt. After an earlier attempt the exception is
+        raised, so that the event is retried."""
+        try:
+            self._begin()
+            function, act = prepare()
+            with idempotent(lambda: self.event.id):
+                if is_async(act.func):  # the flow has been async, and a deploy has changed that
+                    raise DeclarationError(f"{self.path} is async, so it can only be a step of an async flow")
+                return Finished(*(self._in_transaction(function, act) if self.once else self._store(function, act())))
+        except FAILURES as error:
+            return self._failed(error)
+
+    async def run_async(self, prepare: Callable[[], Prepared], limit: float | None) -> Finished | Failure:
+        """Does what ``run`` does, for an async worker. ``limit`` is a time limit that the executor does not know."""
+        try:
+            self._begin()
+            function, act = prepare()
+
+            async def call() -> Encoded:
+                if self.once:
+                    return await in_async_transaction(partial(self._in_transaction, function), act)
+                value = act() if is_async(act.func) else await call_in_thread(act)
+                return self._store(function, await value if inspect.isawaitable(value) else value)
+
+            async with idempotent_async(lambda: self.event.id):
+                return Finished(*await call_step(self.attempt, call, limit))
+        except FAILURES as error:
+            return await call_in_thread(partial(self._failed, error)) if self.once else self._failed(error)
+
+    def _begin(self) -> None:
+        key = step_key_in(self.event)
+        self.attempt.steps = StepReport(reported_name(key.step, self.path))
+        check_attempts(self.event.headers, self.max_attempts)
+        self.attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
+
+    def _store(self, function: Callable[..., Any], value: Any) -> Encoded:
+        return lost_result.store(self.path.rpartition(":")[2], result_type(function), value, self.queue.max_bytes)
+
+    def _in_transaction(self, function: Callable[..., Any], act: Callable[[], Any]) -> Encoded:
+        key = step_key_in(self.event)
+        return in_transaction(self.using, key, self._unique(), lambda: self._store(function, act()), not key.seed)
+
+    def _unique(self) -> str:
+        key = step_key_in(self.event)
+        return self.event.id if key.seed else f"{key.step} {key.item}"
+
+    def _failed(self, error: BaseException) -> Finished | Failure:
+        if not is_last(error, self.rules, self.attempt.events[0].attempt, self.queue.max_attempts, self.max_attempts):
+            self.attempt.max_attempts = self.max_attempts
+            raise error
+        if self.once and (result := result_despite_failure(self.using, step_key_in(self.event), self._unique())):
+            return Finished(*result)
+        return failure_of(error)
+
+
+def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
+    """Runs an event of the flow's queue of parallel steps."""
+    return _for_call(definition, attempt, call).run(partial(_prepare, attempt, call))
+
+
+async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
+    """Does what ``run_call`` does, for an async flow."""
+    worker = _for_call(definition, attempt, call)
+    return await worker.run_async(partial(_prepare, attempt, call), call.timeout or definition.timeout)
+
+
+def _for_call(definition: Definition, attempt: Attempt, call: Call) -> StepWorker:
+    queue, own_attempts = definition.steps, call.max_attempts or None
+    return StepWorker(attempt, queue, definition.rules, call.function, call.once, definition.using, own_attempts)
+
+
+def _prepare(attempt: Attempt, call: Call) -> Prepared:
+    if call.timeout:
+        attempt.restart_time_limit(call.timeout)
+    function = function_at(call.function)
+    bound = typed(function, call.args, call.kwargs, call.shape)
+    return function, partial(function, *bound.args, **bound.kwargs)
+
+
+def run_job(function: Callable[..., Any], act: "partial[Any]") -> Finished | Failure:
+    """Runs the current event, a call of this job, as the step of a flow."""
+    return _for_job(function).run(lambda: (function, act))
+
+
+async def run_job_async(function: Callable[..., Any], act: "partial[Any]") -> Finished | Failure:
+    """Does what ``run_job`` does, for an async job."""
+    return await _for_job(function).run_async(lambda: (function, act), None)
+
+
+def _for_job(function: Callable[..., Any]) -> StepWorker:
+    attempt = current_attempt()
+    headers = attempt.messages[0].headers
+    job = current().registry.assignments[attempt.queue].for_event(headers)
+    call = msgspec.json.decode(h.text(headers, h.STEP_OPTIONS), type=JobCall)
+    once = job.options.once or call.once
+    using = job.options.using if job.options.once else call.using
+    return StepWorker(attempt, job.queue, job.retry_rules, location_of(function), once, using, call.max_attempts)
+
+
+def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
+    """Stores the result of a step's event. A ``Failure`` fails the step."""
+    key = step_key_in(attempt.messages[0])
+    store = FlowStore(key.queue, epoch=attempt.messages[0].epoch)
+    if isinstance(value, Failure):
+        store.fail_item(key, value)
+        report = attempt.steps = attempt.steps or StepReport(reported_name(key.step))
+        report.caught.append(StepFailure(report.step, value.summary, value.traceback))
+    elif isinstance(value, Finished):
+        store.store_item(key, StepState.DONE, value.shape, value.body)
+    else:  # The worker of another queue returns plain JSON.
+        stored = msgspec.structs.replace(ANY.store(value, max_bytes), shape="")
+        store.store_item(key, StepState.DONE, *lost_result.checkpoint_of(stored))
+
+
+# The usual cases of an async worker, which are much faster without a thread. Where these return False, the caller
+# falls back to the blocking functions, which handle every case.
+
+
+async def is_surely_awaited(event: Message) -> bool:
+    """Returns True if the broker's own table says that the flow needs the item of this event."""
+    key, table = step_key_in(event), broker().results
+    with suppress(BrokerError):
+        return bool(key.seed) and isinstance(table, ResultsThread) and await ItemRows(key).is_awaited_async(table)
+    return False
+
+
+async def try_store_result(attempt: Attempt, value: Any) -> bool:
+    """Does what ``store_result`` does for a function that has returned, and returns whether that has succeeded."""
+    if not isinstance(value, Finished) or not isinstance(table := broker().results, ResultsThread):
+        return False
+    key, table = step_key_in(attempt.messages[0]), table.fenced(attempt.messages[0].epoch)
+    try:
+        _, may_be_complete = await ItemRows(key).add_async(table, StepState.DONE, value.shape, value.body)
+    except BrokerError:
+        return False
+    if may_be_complete:
+        await call_in_thread(partial(FlowStore(key.queue).wake_if_ready, key.flow))
+    return True

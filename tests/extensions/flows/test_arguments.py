@@ -1,0 +1,86 @@
+"""``@flow`` takes arguments and options as ``@job`` does."""
+
+import time
+from datetime import date
+
+import pytest
+
+from postroom import Queue, Run, flow, notify_flow, queue_json_publish
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError, WrongPayload
+from tests.extensions.flows.effects import do, effects
+
+
+def redeploy(function, **options):
+    registry = current().registry
+    for name in [name for name in registry.queues if name.startswith("sell")]:
+        del registry.queues[name], registry.assignments[name]
+    return flow("sell", **options)(function)
+
+
+def one(run: Run, order: int):
+    run.wait_for("go")
+    return [order]
+
+
+def two(run: Run, order: int, express: bool = False):
+    run.wait_for("go")
+    return [order, express]
+
+
+def test_several_arguments_have_their_types_and_survive_a_restart(postroom):
+    @flow
+    def remind(run: Run, user: int, day: date, *, times: int = 2) -> str:
+        run.step(do, f"{user} {day:%d.%m.}")
+        if times > 1:
+            run.restart(user, day=day, times=times - 1)
+        return "done"
+
+    ids = [remind.enqueue(1, date(2027, 3, 1)), *remind.enqueue_many([(2, date(2027, 3, 2))])]
+    ids.append(queue_json_publish("remind", {"user": 3, "day": "2027-03-03", "times": 1}))
+    assert [remind.result(flow_id) for flow_id in ids] == ["done"] * 3
+    assert sorted(effects) == ["1 01.03.", "1 01.03.", "2 02.03.", "2 02.03.", "3 03.03."]
+    with pytest.raises(WrongPayload, match=r"flow 'remind' takes \(user, day, times\): missing"):
+        remind.enqueue(1)
+
+
+def test_a_deploy_adds_a_second_parameter_while_a_flow_waits(postroom):
+    flow_id = redeploy(one).enqueue(7)
+    postroom.drain()
+    sell = redeploy(two)
+    notify_flow(sell, flow_id, "go")
+    assert sell.result(flow_id) == [7, False]
+
+
+@pytest.mark.parametrize(("arguments", "waits"), [((7,), False), ((7, True), True)])
+def test_old_code_gets_a_call_of_new_code(postroom, arguments, waits):
+    flow_id = redeploy(two).enqueue(*arguments)
+    sell = redeploy(one)
+    notify_flow(sell, flow_id, "go")
+    assert sell.result(flow_id) == [7]
+    assert (current().clock() > time.time() + 590) == waits
+
+
+def test_the_options_of_the_queue(postroom):
+    @flow(name="orders", max_attempts=2, limit=1, limit_by="customer", search_by="customer", rate="5/s")
+    def sell(run: Run, customer: int) -> None:
+        run.step(lambda: do("tried") / 0)
+
+    sell.enqueue(7)
+    assert postroom.drain(raises=False).buried == 1
+    assert effects == ["tried"] * 2
+    assert (sell.queue.name, sell.queue.search_by, sell.queue.counted_by.key(7)) == ("orders", (".",), "7")
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (lambda: {"order_by": "order"}, "cannot have order_by or unique_by"),
+        (lambda: {"unique_by": "order"}, r"with_options\(event_id=…\)"),
+        (lambda: {"queue": Queue("orders"), "max_attempts": 2}, "is given a Queue and also max_attempts"),
+        (lambda: {"limit": 1, "limit_by": "ordre"}, "did you mean 'order'"),
+    ],
+)
+def test_options_that_make_no_sense_are_refused(options, error):
+    with pytest.raises(DeclarationError, match=error):
+        flow(**options())(two)
