@@ -100,7 +100,7 @@ def test_a_test_that_runs_alone_finds_workers_in_a_package(site: Site) -> None:
 def test_its_tests_by_djangos_runner(site: Site) -> None:
     ended = site.python("manage.py", "test", "-p", "check_testcase.py")
     assert ended.returncode == 0, ended.stderr
-    assert "Ran 10 tests" in ended.stderr
+    assert "Ran 11 tests" in ended.stderr
 
 
 @pytest.mark.parametrize("max_age", ["0", "60"])

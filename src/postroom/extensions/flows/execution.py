@@ -637,4 +637,6 @@ def _wait_base(names: Sequence[str]) -> str:
 
 
 def _duration(seconds: float) -> str:
+    if seconds < 1:
+        return f"{max(0.0, seconds):.2g} s"
     return str(timedelta(seconds=round(seconds))).removesuffix(", 0:00:00")

@@ -171,26 +171,23 @@ def _type(function: Callable[..., Any], name: str) -> ValueType:
     try:
         return ANY if hint is _MISSING else ValueType(hint)
     except DeclarationError as error:
-        what = "result" if name == "return" else f"parameter {name!r}"
-        raise DeclarationError(f"the {what} of step {name_of(function)}: {error}") from error
+        raise DeclarationError(f"the parameter {name!r} of step {name_of(function)}: {error}") from error
 
 
 def result_type(function: Callable[..., Any]) -> ValueType:
-    """Returns the type of the function's result. Raises DeclarationError if it cannot be JSON."""
+    """Returns the type of the function's result. An annotation that cannot be JSON, such as a Django model, is
+    ignored, because the flow may never use that result."""
     try:
         if isinstance(function, partial) or not hasattr(function, "__qualname__"):
             return _unchecked(function.func if isinstance(function, partial) else type(function).__call__)
         return _type(function, "return")
-    except TypeError:  # it cannot be hashed, or has no annotations
+    except (DeclarationError, TypeError):  # TypeError: it cannot be hashed, or has no annotations
         return ANY
 
 
 @lru_cache(1000)
 def _unchecked(function: Callable[..., Any]) -> ValueType:
-    try:
-        return UncheckedType(result_type(function))
-    except DeclarationError:
-        return ANY
+    return UncheckedType(result_type(function))
 
 
 def result_type_of_worker(worker: Any) -> ValueType:

@@ -7,6 +7,7 @@ None for ``str``, is returned as it is.
 
 import inspect
 import logging
+import sys
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
@@ -14,6 +15,7 @@ import msgspec
 
 from postroom.base.wire.values import ANY, StoredValue, ValueType
 from postroom.errors import DeclarationError
+from postroom.extend import is_own_package
 
 log = logging.getLogger("postroom")
 
@@ -83,6 +85,14 @@ class LostResult:
 
     def __repr__(self) -> str:
         return f"<the lost result of step {self._step!r}>"
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Refuses the application's ``isinstance``, which would silently take the wrong branch."""
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        if is_own_package(caller.partition(".")[0]):
+            self._refuse()
+        return LostResult
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
