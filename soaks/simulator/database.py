@@ -12,7 +12,9 @@ from typing import Any, TypeVar
 
 from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.core.publish.publish import publish_now, surrounded
+from postroom.core.queues.deleted_events import cancel_now
 from postroom.errors import DeclarationError
 from postroom.extensions.inbox.inbox import SQLInbox
 from postroom.extensions.results.application_table import translated
@@ -91,9 +93,12 @@ class SimulatedDatabase:
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         await asyncio.to_thread(self.publish, queue, messages, delay, None)
 
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        cancel = partial(self._broker.cancel, queue, event_id, running)
-        return self._at_commit[-1].append(cancel) if self.in_transaction() else cancel()
+    def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
+        cancel = partial(cancel_now, self._broker, queue, event_id, running)
+        if not self.in_transaction():
+            return cancel()
+        self._at_commit[-1].append(cancel)
+        return CancelOutcome.DEFERRED
 
     def in_transaction(self) -> bool:
         return self._owner is current()

@@ -30,7 +30,7 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     from postroom.base.databases.dialect import vendor_of
     from postroom.base.url import checked_namespace, namespace_of
     from postroom.extend import settings
-    from postroom.operate.deploy import schema_statements
+    from postroom.operate.deploy.sql import schema_statements
 
     if namespace is None:
         url = settings().broker
@@ -59,7 +59,7 @@ def ignore_tables() -> None:
 
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
-    from postroom.operate.deploy import is_own_table
+    from postroom.operate.deploy.sql import is_own_table
 
     default = context.dialect.default_schema_name
     schema = schema or default

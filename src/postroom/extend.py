@@ -5,8 +5,9 @@ broker or running event, or to make it a method of a type that is here already.
 
 To attach to the core
     Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
-    ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A ``Builtin`` says when it is loaded.
-    ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
+    ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A
+    ``Builtin`` says when it is loaded. ``ConsumeMiddleware`` is an extension that surrounds each attempt with a
+    context manager.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop``
@@ -23,8 +24,9 @@ To publish
     them. ``refuse_async`` guards a blocking function. ``joins_at_call`` and ``in_callers_transaction`` tie an async
     one to its caller's transaction, and ``uncommitted`` says whether that transaction still holds an event.
 To use the broker
-    ``Broker``, with ``Figures``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``, and its
-    errors ``MissingQueue`` and ``Refused``.
+    ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``,
+    and its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of``
+    returns the history.
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
     publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
@@ -47,15 +49,19 @@ __all__ = [
     "Attempt",
     "Bridge",
     "Broker",
+    "Browsed",
     "Builtin",
     "CancelRequest",
     "Cancelling",
+    "Cause",
     "ConsumeMiddleware",
+    "Ending",
     "Erasure",
     "Extension",
     "Figures",
     "Handler",
     "Inbox",
+    "Interest",
     "MissingQueue",
     "OutboxDatabase",
     "PlannedSchedule",
@@ -64,12 +70,14 @@ __all__ = [
     "QueueOperation",
     "QueueOptions",
     "QueuePolicy",
+    "Record",
     "Refused",
     "ResultsTable",
     "Runtime",
     "Source",
     "StatementScope",
     "StatementWatch",
+    "Stream",
     "SweepAction",
     "Transaction",
     "Transactions",
@@ -109,6 +117,7 @@ __all__ = [
     "send_messages",
     "settings",
     "sources",
+    "store_of",
     "uncommitted",
     "wake_after_session",
 ]
@@ -116,11 +125,13 @@ __all__ = [
 if TYPE_CHECKING:
     from postroom.brokers.base import Broker
     from postroom.brokers.interface.dead_letters import SweepAction
-    from postroom.brokers.interface.inspection import Figures, MissingQueue
+    from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
     from postroom.brokers.interface.publishing import Refused
     from postroom.brokers.interface.storage import ResultsTable
     from postroom.brokers.questions import Cancelling
     from postroom.brokers.transactions import Transactions
+    from postroom.brokers.typed_stream import Record, Stream
+    from postroom.core.history.store import store_of
     from postroom.core.outbox.after_commit import wake_after_session
     from postroom.core.outbox.connection import join_transaction
     from postroom.core.outbox.database import OutboxDatabase
@@ -152,6 +163,7 @@ if TYPE_CHECKING:
     from postroom.core.relay.sources import Source, sources
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
+    from postroom.core.runtime.ending import Cause, Ending, Interest
     from postroom.core.runtime.erasure import Erasure
     from postroom.core.runtime.extension import CancelRequest, Extension, Handler, PlannedSchedule, QueuePolicy
     from postroom.core.runtime.extensions import Builtin
@@ -162,9 +174,19 @@ else:
     __getattr__ = lazy_names(
         __name__,
         {
+            ".core.history.store": ("store_of",),
+            ".brokers.typed_stream": (
+                "Record",
+                "Stream",
+            ),
+            ".core.runtime.ending": (
+                "Cause",
+                "Ending",
+                "Interest",
+            ),
             ".brokers.base": ("Broker",),
             ".brokers.interface.dead_letters": ("SweepAction",),
-            ".brokers.interface.inspection": ("Figures", "MissingQueue"),
+            ".brokers.interface.inspection": ("Browsed", "Figures", "MissingQueue"),
             ".brokers.interface.publishing": ("Refused",),
             ".brokers.interface.storage": ("ResultsTable",),
             ".brokers.questions": ("Cancelling",),

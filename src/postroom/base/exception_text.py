@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from postroom.base.wire import headers
+from postroom.base.wire.error_info import ErrorInfo
 
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384
@@ -20,8 +21,12 @@ _AROUND_WORKERS: Final = tuple(
 
 def sentence(error: BaseException) -> str:
     """Returns the exception's name and its message, separated by a colon."""
-    name, said = name_of(error), text(error)
-    return _cut(f"{name}: {said}" if said else name, MAX_ERROR_LENGTH)
+    return str(info(error))
+
+
+def info(error: BaseException) -> ErrorInfo:
+    name = name_of(error)[: MAX_ERROR_LENGTH // 2]
+    return ErrorInfo(name, _cut(text(error), MAX_ERROR_LENGTH - len(name) - 2))
 
 
 def name_of(error: BaseException) -> str:

@@ -22,15 +22,15 @@ from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.reply import Reply
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import Entry, StreamReader, is_stream
 from postroom.errors import BrokerError, Unsupported
 
 from .base import Broker
 from .finding import risk
-from .interface.administration import MoveCallback
+from .interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from .interface.dead_letters import SweepAction
-from .interface.inspection import Figures, Found
+from .interface.inspection import Browsed, Figures
 from .pending import Pending
 from .polling import PollingReader
 from .questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
@@ -210,33 +210,42 @@ class MemoryBroker(Broker):
                 if take(str(asked.index(answer)), answer.result()):
                     return
 
-    def find(self, queue: str, event_id: str) -> Found | None:
+    def find(self, queue: str, event_id: str) -> Browsed | None:
         with self.lock:
             state = self.queue(queue)
             held = [event for session in self.sessions for event in session.held[queue].values()]
-            found = [
-                Found(EventState.IN_HAND, event.message.headers) for event in held if event.message.id == event_id
-            ]
-            for event in (*state.ready, *state.delayed):
-                if event.message.id == event_id:
-                    due = max(0.0, event.since - self.clock())
-                    kind = EventState.DELAYED if due else EventState.READY
-                    found.append(Found(kind, event.message.headers, due, event.message.body if due else b""))
-            found += [Found(EventState.DEAD, letter.headers) for letter in state.dead[::-1] if letter.id == event_id]
-        return found[0] if found else None
+            for event in (*held, *state.ready, *state.delayed):
+                if event.message.id != event_id:
+                    continue
+                if any(event is other for other in held):
+                    return Browsed(EventState.IN_HAND, copied(event.message))
+                due = max(0.0, event.since - self.clock())
+                return Browsed(EventState.DELAYED if due else EventState.READY, copied(event.message), due)
+            letters = (letter for letter in reversed(state.dead) if letter.id == event_id)
+            return next((Browsed(EventState.DEAD, copied(letter)) for letter in letters), None)
 
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
+    def cancel(
+        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+    ) -> CancelOutcome:
+        with self.lock:
+            found = self.find(queue, event_id)
+            if self._delete_waiting(queue, lambda message: message.id == event_id, on_deleted):
+                return CancelOutcome.CANCELLED
+        deadline = time.monotonic() + ANSWER_TIMEOUT
+        outcome = self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id))
+        if outcome is CancelOutcome.CANCELLED and found is not None:
+            on_deleted([found.message])
+        is_silent = found is not None and found.state is EventState.IN_HAND and time.monotonic() >= deadline
+        return CancelOutcome.TOO_LATE if outcome is CancelOutcome.UNCONFIRMED and not is_silent else outcome
+
+    def _delete_waiting(self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback) -> int:
         with self.lock:
             state = self.queue(queue)
-            waiting = len(state.ready) + len(state.delayed)
+            deleted = [event.message for event in (*state.ready, *state.delayed) if which(event.message)]
             for events in (state.ready, state.delayed):
-                events[:] = [event for event in events if event.message.id != event_id]
-            if len(state.ready) + len(state.delayed) < waiting:
-                return True
-            is_held = any(each.message.id == event_id for its in self.sessions for each in its.held[queue].values())
-        until = time.monotonic() + ANSWER_TIMEOUT
-        answer = self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id))
-        return answer if is_held and time.monotonic() >= until else bool(answer)
+                events[:] = [event for event in events if not which(event.message)]
+        on_deleted(deleted)
+        return len(deleted)
 
     def _delete_held(self, queue: str, event_id: str) -> None:
         with self.lock:
@@ -270,12 +279,8 @@ class MemoryBroker(Broker):
         self.wake()
         return len(chosen)
 
-    def purge(self, queue: str) -> int:
-        with self.lock:
-            state = self.queue(queue)
-            purged = len(state.ready) + len(state.delayed)
-            state.ready, state.delayed = [], []
-            return purged
+    def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
+        return self._delete_waiting(queue, lambda message: True, on_deleted)
 
     def purge_dead(self, queue: str) -> int:
         with self.lock:

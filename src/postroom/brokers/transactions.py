@@ -21,10 +21,11 @@ class Transactions(Protocol):
         if the messages belong in the outbox, because this is another database, the current role may not write the
         broker's tables, or events of such a role wait there."""
 
-    def cancel(self, place: "ConnectionTarget", execute: "Execute", queue: str, event_id: str, running: bool) -> bool:
-        """Cancels the event as part of the open transaction; with ``running``, also if it has started. Returns False
-        if this connection cannot write to the broker's tables; the caller must then store the cancellation in the
-        outbox."""
+    def cancel(
+        self, place: "ConnectionTarget", execute: "Execute", queue: str, event_id: str, running: bool
+    ) -> int | None:
+        """Cancels the event as part of the open transaction; with ``running``, also if it has started. Returns how
+        many events have this id, or None if the cancellation belongs in the outbox."""
 
     def reaches(self, place: "ConnectionTarget", execute: "Execute") -> bool:
         """Returns whether ``insert`` would write to the broker on this connection."""

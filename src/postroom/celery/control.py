@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
-from celery import Celery, states
+from celery import Celery
 from kombu.matcher import match
 from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
@@ -19,9 +19,10 @@ from postroom.base.policy.report import WorkerReport
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.base.wire.states import EventState
 from postroom.extend import MissingQueue, broker, current, relay_of_process, settings
-from postroom.operate.health import list_queues_in_broker
+from postroom.operate.health.listing import list_queues_in_broker
 
 from . import revocations
+from .endings import mark_as_revoked
 from .message import TaskMessage, body_of, headers_of, properties_of
 from .queues import names
 from .transactions import send_task, uncommitted_task
@@ -186,20 +187,12 @@ def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
         relay_of_process().settle(queue, settings().publish_timeout)  # the task may still be in the outbox
         for task_id in wanted:
             if (found := broker().find(queue, task_id)) is not None and found.due > FAR:
-                send_task(queue, revocations.stand_in(found.body), 0, joins=False)
+                send_task(queue, revocations.stand_in(found.message.body), 0, joins=False)
                 broker().cancel(queue, task_id, False)
     running = {each.event: report.queue for report in _reports(app) for each in report.running}
     for task_id in wanted:
         if task_id not in running:
-            _mark_as_revoked(app, task_id)
+            mark_as_revoked(app, task_id)
         elif terminate:  # its executor does this too, unless it hangs in C
             broker().cancel(running[task_id], task_id, True)
     return {"ok": f"tasks {wanted} flagged as revoked"}
-
-
-def _mark_as_revoked(app: Celery, task_id: str) -> None:
-    try:
-        if app.backend.get_state(task_id) in (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED):
-            app.backend.mark_as_revoked(task_id, reason="revoked")
-    except NotImplementedError:  # there is no result backend
-        pass

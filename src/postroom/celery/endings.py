@@ -21,10 +21,11 @@ from celery.utils.nodenames import default_nodename
 from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
-from postroom.base.policy.verdict import Ending
 from postroom.base.system.application_log import log_to_application
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message
+from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.states import Outcome
+from postroom.extend import Ending
 
 from .backend import Backend
 from .message import TaskMessage, add_body, envelope_of, request_of
@@ -41,15 +42,21 @@ class ResultNotStored(Exception):
     """A task has succeeded and its callbacks are published, but the result backend has failed to store its result."""
 
 
-def record(app: Celery, queue: str, message: Message) -> None:
-    """Records the ending that the headers of an ``UNRECORDED`` event describe, unless the task has ended before."""
-    headers = message.headers
-    if time.time() > (h.moment(headers, h.DIED) or 0.0) + RECORD_TIMEOUT:
-        log.error("%s %s has no final state, because none could be stored for a day", queue, message.id)
+def record(app: Celery, ending: Ending) -> None:
+    """Records an ending that the task's worker has not seen, unless the task has ended before."""
+    message = ending.message
+    if not message.body:
+        mark_as_revoked(app, message.id)
+        return
+    if not ending.is_by_caller and time.time() > (h.moment(message.headers, h.DIED) or 0.0) + RECORD_TIMEOUT:
+        log.error("%s %s has no final state, because none could be stored for a day", ending.queue, message.id)
         return
     call = msgspec.json.decode(message.body, type=TaskMessage)
     task, request = describe(app, call)
-    if headers[h.UNRECORDED] in (Ending.CANCELLED, Ending.DISCARDED):
+    if ending.is_by_caller:
+        if not has_ended(task, request, states.READY_STATES):
+            revoke(task, request, "revoked")
+    elif ending.outcome is Outcome.CANCELLED:
         if not has_ended(task, request):
             revoke(task, request, "terminated", signal.SIGTERM)
     elif call.task not in app.tasks:
@@ -57,7 +64,14 @@ def record(app: Celery, queue: str, message: Message) -> None:
         fail(task, request, error)
         signals.task_unknown.send(sender=None, message=envelope_of(call), exc=error, name=call.task, id=request["id"])
     elif not has_ended(task, request, [states.SUCCESS]):  # after a stored failure, the errbacks may be missing
-        fail(task, request, _exception_of(task, h.text(headers, h.LAST_ERROR)))
+        fail(task, request, _exception_of(task, h.text(message.headers, h.LAST_ERROR)))
+
+
+def mark_as_revoked(app: Celery, task_id: str) -> None:
+    """Stores that a task is revoked, unless it has started."""
+    with suppress(NotImplementedError):  # there is no result backend
+        if app.backend.get_state(task_id) in (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED):
+            app.backend.mark_as_revoked(task_id, reason="revoked")
 
 
 def describe(app: Celery, message: TaskMessage) -> tuple[Task, dict[str, Any]]:
@@ -147,14 +161,14 @@ def retry(task: Task, request: dict[str, Any], error: WorkerLostError) -> None:
 
 def _exception_of(task: Task, last_error: str) -> BaseException:
     """Returns an exception for the header ``LAST_ERROR``, which has a type and a message, or describes a crash."""
-    path, _, text = last_error.partition(": ")
-    module, _, name = path.rpartition(".")
-    if not name.isidentifier() or " " in module:
-        module, name = WorkerLostError.__module__, WorkerLostError.__name__
-        text = f"Worker exited prematurely: {last_error}."
-    if path == ResultNotStored.__name__:
-        return ResultNotStored(text)
-    stored = {"exc_module": module or "builtins", "exc_type": name, "exc_message": [text]}
+    info = ErrorInfo.from_stored(last_error)
+    if not info.type:
+        lost: BaseException = WorkerLostError(f"Worker exited prematurely: {last_error}.")
+        return lost
+    if info.type == ResultNotStored.__name__:
+        return ResultNotStored(info.message)
+    module, _, name = info.type.rpartition(".")
+    stored = {"exc_module": module or "builtins", "exc_type": name, "exc_message": [info.message]}
     error: BaseException = task.backend.exception_to_python(stored)
     return error
 

@@ -11,10 +11,9 @@ from celery.utils.time import rate
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.wire.headers import MAX_NAME_LENGTH
-from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import AssignQueue, Extension, QueuePolicy, current
+from postroom.extend import AssignQueue, Ending, Extension, Interest, QueuePolicy, current
 
 from . import backend_extension, beat, endings
 from .doctor import Doctor
@@ -102,9 +101,11 @@ class CeleryExtension(Extension):
         if self._lifecycle is not None:
             self._lifecycle.announce(moment)
 
-    def record_ending(self, queue: str, message: Message) -> None:
-        if queue.startswith(CELERY_PREFIX):
-            endings.record(self.app, queue, message)
+    def interest(self, queue: str) -> Interest:
+        return Interest.UNSEEN if queue.startswith(CELERY_PREFIX) else Interest.NONE
+
+    def on_ended(self, ending: Ending) -> None:
+        endings.record(self.app, ending)
 
     def event_names(self) -> Iterator[tuple[str, str]]:
         for name, task in self.app.tasks.items():

@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-import msgspec
 from celery import Celery
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
@@ -25,7 +24,7 @@ from postroom.base.wire.headers import CRASHES
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.errors import BrokerError
-from postroom.extend import Attempt, Broker, Extension, Handler, broker, current, settings
+from postroom.extend import Attempt, Broker, Extension, Handler, Record, Stream, broker, current, settings
 
 from . import endings
 from .message import headers_of
@@ -55,8 +54,7 @@ def revoke(keys: list[Key], terminate: bool) -> None:
     ``terminate``, running tasks are stopped. Raises PublishError."""
     revocation = Revocation(keys, terminate)
     if broker().other_processes:
-        message = Message(new_id(), msgspec.json.encode(revocation), {}, time.time())
-        broker().publish(STREAM, [message], 0, settings().publish_timeout)
+        Stream(broker(), STREAM, Revocation).append(revocation, settings().publish_timeout)
     if not broker().other_processes or current() in _known:
         _revoked().add(revocation, time.time())
 
@@ -138,28 +136,17 @@ class _Revoked:
     async def _follow(self) -> None:
         while True:
             try:
-                await self._read()
+                await Stream(self._broker, STREAM, Revocation).follow(
+                    self._on_record, REMEMBERED_FOR, self._caught_up.set
+                )
             except BrokerError as error:
                 log.debug("the stream %s cannot be read: %s", STREAM, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    async def _read(self) -> None:
-        newest = self._broker.newest(STREAM)
-        if newest.message.published < time.time() - REMEMBERED_FOR + 60:
-            self._caught_up.set()
-        reader = self._broker.reader(STREAM, None, REMEMBERED_FOR)
-        try:
-            while True:
-                entries = await reader.read()
-                for entry in entries:
-                    if (revocation := entry.decode(Revocation)) is not None:
-                        self.add(revocation, entry.message.published)
-                        if revocation.terminate and self._caught_up.is_set():
-                            self._terminate(set(revocation.keys))
-                if entries[-1].offset >= newest.offset:
-                    self._caught_up.set()
-        finally:
-            await reader.close()
+    def _on_record(self, record: Record[Revocation]) -> None:
+        self.add(record.value, record.appended)
+        if record.value.terminate and self._caught_up.is_set():
+            self._terminate(set(record.value.keys))
 
     def _terminate(self, keys: set[Key]) -> None:
         for attempt in self.running.copy():

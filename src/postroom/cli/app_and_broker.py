@@ -25,6 +25,8 @@ def settings_for(args: Any) -> Settings:
         sys.path.insert(0, here)
     runtime.override(app=args.app, broker=args.broker)
     configuration = runtime.current().configuration
+    if args.verb != "doctor":  # which lists them among its findings
+        configuration.warn_of_unknown_variables()
     if configuration.awaits_database():
         return Settings(app=configuration.app())  # the others are checked after the import
     current = runtime.settings()
@@ -48,7 +50,7 @@ def broker_for(args: Any) -> Broker:
     current = settings_for(args)
     if current.app is not None:
         from postroom.core.queues import unused_broker
-        from postroom.operate import load_application
+        from postroom.operate.import_application import load_application
 
         load_application(current.app)
         current = runtime.settings()
@@ -62,7 +64,7 @@ def broker_for(args: Any) -> Broker:
 
 def broker_with_queue(args: Any) -> Broker:
     """Returns the broker, and raises UnknownQueue if the queue ``args.name`` does not exist."""
-    from postroom.operate import require_queue
+    from postroom.operate.queue_names import require_queue
 
     broker = broker_for(args)
     require_queue(broker, args.name)

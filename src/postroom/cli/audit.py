@@ -11,7 +11,7 @@ from typing import Any
 
 from postroom.base.formatting import moment, span
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.events import audit_entries, audit_retention
+from postroom.operate.events.audit import audit_entries, audit_retention
 
 from .app_and_broker import broker_for
 from .input import positive

@@ -5,6 +5,8 @@ running events.
 
 The exit status is 1 if an event has run, is running, or does not exist. On RabbitMQ, an unknown or finished event
 counts as cancelled.
+
+Name the application, so that Django's tasks and Celery's results learn of the cancellation too.
 """
 
 import sys
@@ -12,8 +14,9 @@ from collections.abc import Callable
 from typing import Any
 
 from postroom.base.text.printable import safe, show
+from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
-from postroom.operate.events import cancel_waiting_event
+from postroom.operate.events.cancel import cancel_waiting_event
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record
@@ -33,9 +36,10 @@ def run(args: Any) -> int:
     broker = broker_with_queue(args)
 
     def act(id: str) -> bool | None:
-        if (result := cancel_waiting_event(broker, args.name, id)) is not False:
+        outcome = cancel_waiting_event(broker, args.name, id)
+        if outcome is not CancelOutcome.TOO_LATE:
             record(broker, args, "cancel", args.name, f"cancelled {id} of {args.name}")
-        return result
+        return outcome.answer
 
     why = "has run, is running, or does not exist"
     return for_each_id(args, broker, act, "is cancelled", why)

@@ -1,8 +1,8 @@
 """Lists all problems, or checks consumers, queues, workers, the outbox or live servers, as a Nagios plugin.
 
 The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL, and 3 for UNKNOWN or wrong usage. The first line has the
-performance data. A message names the queue, the problem, the state in brackets, and the command to run next. The
-cause may follow, indented.
+performance data. A message names the queue, the problem, the state in brackets, and the command to run next. Each
+check of queues reports some of the problems that ``problems`` finds.
 
 ``problems`` is OK if the dashboard lists no problem.
 
@@ -36,16 +36,16 @@ from postroom.base.text.printable import safe, show
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate import load_application
-from postroom.operate.health import (
+from postroom.operate.health.queue_checks import check_queues
+from postroom.operate.health.queue_state import declared_bounds
+from postroom.operate.health.service_checks import (
     OUTBOX_BOUNDS,
     CheckResult,
     Measure,
     check_live_servers,
     check_outbox,
-    check_queues,
-    declared_bounds,
 )
+from postroom.operate.import_application import load_application
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
@@ -229,11 +229,7 @@ def _lines(what: str, outcome: CheckResult) -> list[str]:
         text = f"{_sentence(bad[0])}{others}"
     head = f"POSTROOM {what.upper()} {outcome.level.name} - {text}"
     perfdata = " ".join(_measure(measure) for measure in outcome.measures if measure.value is not None)
-    details = []
-    for status in statuses:
-        details.append(f"{status.level.name}: {_sentence(status)}")
-        if cause := outcome.causes.get(status):
-            details.append(f"  {_one_line(cause)}")
+    details = [f"{status.level.name}: {_sentence(status)}" for status in statuses]
     return [f"{head} | {perfdata}" if perfdata else head, *details]
 
 

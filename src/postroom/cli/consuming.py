@@ -135,7 +135,7 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
         from postroom.core.consumer import in_process
         from postroom.core.executor import worker_log
         from postroom.core.runtime.runtime import current
-        from postroom.operate import load_application
+        from postroom.operate.import_application import load_application
 
         restore_python_path()
         workers_log = worker_log.log_to_stderr(style)
@@ -159,6 +159,6 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
 
 
 async def _watch(*given: Any) -> None:
-    from postroom.operate.health import send_alerts  # imported only if the setting alerts is used
+    from postroom.operate.health.alerts import send_alerts  # imported only if the setting alerts is used
 
     await send_alerts(*given)

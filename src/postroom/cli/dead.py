@@ -24,7 +24,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.letter import Letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
-from postroom.operate.events import (
+from postroom.operate.events.dead import (
     LetterChooser,
     choose_dead_letters,
     dead_letter_details,

@@ -20,9 +20,9 @@ from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, REVOKED
-from postroom.operate import require_queue
-from postroom.operate.events import AUDIT_STREAM
-from postroom.operate.health import ALERTS_STREAM
+from postroom.operate.events.audit import AUDIT_STREAM
+from postroom.operate.health.problems.alerts import ALERTS_STREAM
+from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
 

@@ -39,7 +39,7 @@ def run(args: Any) -> None:
     if args.user is not None and in_containers:
         raise UsageError("in Kubernetes, the image says which user runs the processes: leave out --user")
     app = application_for(args)
-    from postroom.operate.deploy import deployment_files
+    from postroom.operate.deploy.files import deployment_files
 
     files = deployment_files(
         args.output,

@@ -9,7 +9,7 @@ from typing import Any
 
 from postroom.base.finding import Finding
 from postroom.base.text.printable import json_line, safe, safe_record
-from postroom.operate.health import diagnose_application, send_test_alert
+from postroom.operate.health.doctor import diagnose_application, send_test_alert
 
 from .app_and_broker import settings_for
 from .verbs import typed

@@ -15,7 +15,7 @@ from postroom.base.formatting import count, counted
 from postroom.base.text.matching import Value
 from postroom.base.text.printable import json_line, safe, show
 from postroom.core.runtime.erasure import Erasure
-from postroom.operate.events import NEVER_ERASED, erase_value
+from postroom.operate.events.erase import NEVER_ERASED, erase_value
 
 from .app_and_broker import broker_for
 from .input import confirmed

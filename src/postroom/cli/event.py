@@ -15,8 +15,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.errors import PostroomError
-from postroom.operate import require_queue
-from postroom.operate.events import EventStory, find_event_story
+from postroom.operate.events.story import EventStory, find_event_story
+from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
 from .search import hit_fields, hit_table
@@ -35,62 +35,68 @@ def run(args: Any) -> None:
     broker = broker_for(args)
     if args.name:
         require_queue(broker, args.name)
-    its = find_event_story(broker, args.name, args.id, TIMEOUT)
-    if its.now is None:
-        raise PostroomError(" ".join([f"nothing is known about the event {its.id!r}.", *its.gaps]))
-    show(json_line(_fields(its)) if args.json else _page(its))
+    story = find_event_story(broker, args.name, args.id, TIMEOUT)
+    if story.now is None:
+        raise PostroomError(" ".join([f"nothing is known about the event {story.id!r}.", *story.gaps]))
+    show(json_line(_fields(story)) if args.json else _page(story))
 
 
-def _fields(its: EventStory) -> dict[str, Any]:
-    assert its.now is not None
-    assert its.children is not None
-    return hit_fields(structs.replace(its.now, body=its.body, fields=its.fields)) | {
-        "published": its.published,
-        "traceback": h.text(its.now.headers, h.TRACEBACK),
-        "result": payload_fields(Message(its.id, its.result or b"null", {}, 0.0))["payload"],
+def _fields(story: EventStory) -> dict[str, Any]:
+    assert story.now is not None
+    assert story.children is not None
+    return hit_fields(structs.replace(story.now, body=story.body, fields=story.fields)) | {
+        "outcome": story.outcome,
+        "published": story.published,
+        "traceback": h.text(story.now.headers, h.TRACEBACK),
+        "result": payload_fields(Message(story.id, story.result or b"null", {}, 0.0))["payload"],
         "attempts": [
-            {name: value for name, value in structs.asdict(each).items() if name not in ("payload", "timeline")}
-            for each in its.attempts
+            {
+                name: value
+                for name, value in structs.asdict(each).items()
+                if name not in ("payload", "timeline", "final")
+            }
+            for each in story.attempts
         ],
-        "parent": dict(zip(("queue", "id"), its.parent, strict=True)) if its.parent[0] else None,
-        "children": list(map(hit_fields, its.children.hits)),
-        "gaps": its.gaps,
+        "parent": dict(zip(("queue", "id"), story.parent, strict=True)) if story.parent[0] else None,
+        "children": list(map(hit_fields, story.children.hits)),
+        "gaps": story.gaps,
     }
 
 
-def _page(its: EventStory) -> str:
-    assert its.now is not None
-    assert its.children is not None
-    now = its.now
+def _page(story: EventStory) -> str:
+    assert story.now is not None
+    assert story.children is not None
+    now = story.now
     facts = {
-        "id": its.id,
-        "queue": its.queue,
+        "id": story.id,
+        "queue": story.queue,
         "name": now.name,
         "state": f"{now.label}, {now.time_label} {moment(now.at)}",
         "error": first_line(now.error),
-        "published": moment(its.published) if its.published else "",
-        "published by": " ".join(its.parent).strip(),
-        "steps": typed(f"postroom flows {its.queue} {its.id}") if its.is_flow else "",
-        **its.fields,
+        "published": moment(story.published) if story.published else "",
+        "published by": " ".join(story.parent).strip(),
+        "steps": typed(f"postroom flows {story.queue} {story.id}") if story.is_flow else "",
+        **story.fields,
     }
     width = max(map(len, facts))
     lines = [f"{safe(name):{width}}  {safe(text)}" for name, text in facts.items() if text]
-    lines += _section("payload", "is not kept" if its.body is None else payload(its.body, indent=2))
-    lines += _section("result", payload(its.result, indent=2) if its.result else "")
-    for attempt in its.attempts:
+    lines += _section("payload", "is not kept" if story.body is None else payload(story.body, indent=2))
+    lines += _section("result", payload(story.result, indent=2) if story.result else "")
+    for attempt in story.attempts:
         lines += _attempt(attempt)
-    if not any(each.traceback for each in its.attempts):
+    if not any(each.traceback for each in story.attempts):
         lines += _section("latest traceback", safe_lines(h.text(now.headers, h.TRACEBACK)))
-    lines += _section("it has published", hit_table(its.children.hits))
-    return "\n".join([*lines, *(["", *map(safe, its.gaps)] if its.gaps else [])])
+    lines += _section("it has published", hit_table(story.children.hits))
+    return "\n".join([*lines, *(["", *map(safe, story.gaps)] if story.gaps else [])])
 
 
-def _attempt(its: RecordedAttempt) -> list[str]:
-    release = f", release {its.release}" if its.release else ""
-    outcome = f"{its.outcome} at step {its.step}" if its.step else its.outcome
-    head = f"attempt {its.attempt}: {outcome}, {moment(its.started)}, {span(its.seconds)} on {its.host}{release}"
-    log = [f"{moment(line.at)} {line.level} {line.text}" for line in its.log]
-    return ["", safe(head), *_section("", safe_lines("\n".join([*log, its.traceback or its.error])))[2:]]
+def _attempt(attempt: RecordedAttempt) -> list[str]:
+    release = f", release {attempt.release}" if attempt.release else ""
+    outcome = f"{attempt.outcome} at step {attempt.step}" if attempt.step else attempt.outcome
+    when = f"{moment(attempt.started)}, {span(attempt.seconds)}"
+    head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
+    log = [f"{moment(line.at)} {line.level} {line.text}" for line in attempt.log]
+    return ["", safe(head), *_section("", safe_lines("\n".join([*log, attempt.traceback or attempt.error])))[2:]]
 
 
 def _section(head: str, text: str) -> list[str]:

@@ -12,18 +12,17 @@ from postroom.base.formatting import UNKNOWN, count, moment, span
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate import known_queues
-from postroom.operate.events import (
+from postroom.operate.events.flow_details import FlowStep, inspect_flow
+from postroom.operate.events.flows import (
     FLOW_IS_CANCELLING,
     FLOW_IS_RESUMING,
     UNFINISHED_FLOW_STATES,
-    FlowStep,
     count_flows,
     flows_by_state,
-    inspect_flow,
     rewind_to_step,
     summarize_flow,
 )
+from postroom.operate.queue_names import known_queues
 
 from .app_and_broker import broker_for, broker_with_queue
 from .input import positive

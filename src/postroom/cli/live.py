@@ -34,7 +34,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     app = application_for(args)
-    from postroom.operate import load_application
+    from postroom.operate.import_application import load_application
 
     from .log import log_to_stderr
 

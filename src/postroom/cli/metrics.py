@@ -31,14 +31,11 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    from postroom.operate.health import (
-        PROMETHEUS_CONTENT_TYPE,
-        Exporter,
-        MetricsReader,
-        ProblemFinder,
-        backlog_as_json,
-        prometheus_text,
-    )
+    from postroom.operate.health.backlog import backlog_as_json
+    from postroom.operate.health.exporter import Exporter
+    from postroom.operate.health.metrics import MetricsReader
+    from postroom.operate.health.problems import ProblemFinder
+    from postroom.operate.health.prometheus import PROMETHEUS_CONTENT_TYPE, prometheus_text
 
     finder = ProblemFinder(broker)
     history = MetricsReader(broker)

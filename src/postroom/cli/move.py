@@ -21,7 +21,7 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import PostroomError
-from postroom.operate.events import move_events
+from postroom.operate.events.move import move_events
 
 from .app_and_broker import broker_for
 from .output import Progress

@@ -17,7 +17,7 @@ from postroom.core.publish.publish import message_of, queue_json_publish, queue_
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.errors import PostroomError, PublishError, WrongPayload
-from postroom.operate import require_queue
+from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
 from .errors import UsageError

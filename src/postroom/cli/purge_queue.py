@@ -12,7 +12,7 @@ from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
-from postroom.operate.events import purge_dead_letters, purge_queue
+from postroom.operate.events.cancel import purge_dead_letters, purge_queue
 
 from .app_and_broker import application_for, broker_for, broker_with_queue
 from .errors import UsageError

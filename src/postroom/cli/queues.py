@@ -25,9 +25,12 @@ from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError
-from postroom.operate import describe_overdue
-from postroom.operate.events import flow_queue_of_signals, read_outboxes
-from postroom.operate.health import ListedQueue, QueueListing, figures_of_listed_queue, list_queues, worker_status
+from postroom.operate.events.flows import flow_queue_of_signals
+from postroom.operate.events.outbox import read_outboxes
+from postroom.operate.health.figures import figures_of_listed_queue
+from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues
+from postroom.operate.health.queue_state import declared_bounds, judge
+from postroom.operate.queue_names import describe_overdue
 
 from .app_and_broker import broker_for
 from .output import table
@@ -41,6 +44,7 @@ REMARKS = {
     CheckState.FAILING: "EVERY EVENT FAILS",
     CheckState.NEEDS_NEWER_CODE: "EVENTS WAIT FOR NEWER CODE",
     CheckState.STUCK: "NO PROGRESS",
+    CheckState.LONG_RUNNING: "",
 }
 
 
@@ -130,11 +134,11 @@ def _row(state: ListedQueue) -> list[str]:
 
 
 def _remark(state: ListedQueue) -> str:
-    """Returns the last column: a problem from the check ``worker`` that no other column shows or else the postponed
+    """Returns the last column: a problem that no other column shows or else the postponed
     events, the waiting flows, and for a flow's queue of signals a note that its delayed events are timers."""
-    status = worker_status(state)
-    remark = REMARKS.get(status.state, "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
-    if status.state is CheckState.LONG_RUNNING and state.running:
+    states = [problem.state for problem in judge(state, declared_bounds(state.queue)) if problem.state in REMARKS]
+    remark = (REMARKS[states[0]] if states else "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
+    if states[:1] == [CheckState.LONG_RUNNING] and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
     timers = (

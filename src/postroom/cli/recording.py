@@ -12,7 +12,7 @@ def add_reason(parser: Any) -> None:
 
 def record(broker: Broker, args: Any, action: str, queue: str, what: str) -> None:
     """Records a change with the command's user and ``--reason``. The other arguments are those of ``AuditEntry``."""
-    from postroom.operate.events import Actor, record_change  # --help does without
+    from postroom.operate.events.audit import Actor, record_change  # --help does without
 
     record_change(broker, Actor(_user(), "command"), action, queue, what, args.reason)
 

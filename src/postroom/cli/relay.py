@@ -30,7 +30,7 @@ def run(args: Any) -> None:
     app = application_for(args)
     from postroom.base.system.child_processes import hear_signals
     from postroom.core.relay.sources import sources
-    from postroom.operate import load_application
+    from postroom.operate.import_application import load_application
 
     from .log import log_to_stderr
 

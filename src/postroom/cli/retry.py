@@ -7,7 +7,7 @@ from typing import Any
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
-from postroom.operate.events import retry_delayed_event, retry_failed_events
+from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 
 from .app_and_broker import broker_with_queue
 from .cancel import for_each_id

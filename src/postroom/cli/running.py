@@ -13,7 +13,7 @@ from msgspec import structs
 from postroom.base.formatting import UNKNOWN, counted, first_line, progress, span, with_name
 from postroom.base.policy.report import WorkerReport, main_occupant
 from postroom.base.text.printable import json_line, safe, safe_lines, show
-from postroom.operate.health import REPORT_TIMEOUT, list_queues
+from postroom.operate.health.listing import REPORT_TIMEOUT, list_queues
 
 from .app_and_broker import broker_for
 from .output import table

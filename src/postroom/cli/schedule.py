@@ -9,7 +9,7 @@ from typing import Any
 
 from postroom.base.formatting import first_line, moment
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.health import list_schedules, run_schedule_now
+from postroom.operate.health.schedule_list import list_schedules, run_schedule_now
 
 from .app_and_broker import broker_for
 from .errors import UsageError

@@ -25,18 +25,16 @@ from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate import require_queue
-from postroom.operate.events import (
+from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select_events
+from postroom.operate.events.search import (
     ATTEMPT_OUTCOMES,
-    SEARCH_ACTIONS,
     SEARCH_STATES,
     SearchHit,
     SearchQuery,
     SearchResult,
-    apply_action,
     search_events,
-    select_events,
 )
+from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
 from .errors import UsageError

@@ -10,8 +10,8 @@ from postroom.base.databases.dialect import SQLALCHEMY_VENDORS
 from postroom.base.settings import DJANGO
 from postroom.base.url import namespace_of
 from postroom.core.runtime.runtime import settings
-from postroom.operate import load_application
-from postroom.operate.deploy import schema_statements
+from postroom.operate.deploy.sql import schema_statements
+from postroom.operate.import_application import load_application
 
 from .app_and_broker import settings_for
 from .errors import UsageError

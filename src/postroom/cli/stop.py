@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 from postroom.base.text.printable import safe, show
-from postroom.operate.events import stop_running_event
+from postroom.operate.events.interventions import stop_running_event
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record

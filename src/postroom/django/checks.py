@@ -24,9 +24,9 @@ from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
 from postroom.errors import DeclarationError, SettingsError
 from postroom.extend import Assignment, Source, assignments, find_queue, job_modules, new_broker, settings
-from postroom.operate import describe_import_error
-from postroom.operate.events import read_outbox
-from postroom.operate.health import diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
+from postroom.operate.events.outbox import read_outbox
+from postroom.operate.health.doctor import diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
+from postroom.operate.import_application import describe_import_error
 
 from . import manage
 from .inbox import Inbox

@@ -10,7 +10,7 @@ from django.core.management import get_commands, load_command_class
 
 from postroom.base.settings import DJANGO
 from postroom.extend import settings
-from postroom.operate.deploy import Programs
+from postroom.operate.deploy.plan import Programs
 
 from .manage import started_by
 from .management.commands import process_queue

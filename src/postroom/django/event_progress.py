@@ -27,6 +27,9 @@ PUBLISHED_WITHIN: Final = 10
 OLD_PUBLISHED_WITHIN: Final = 2
 """The same for an event with an older id. It has usually ended, unless a long transaction delays it."""
 
+ENDING: Final = {"running": "ending", "ending": "ended"}
+"""The states with which a page polls twice more for the outcome of an event that was running."""
+
 _SALT: Final = "postroom.event"
 
 
@@ -51,9 +54,13 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
         status = event_status(queue, event_id)
     except PostroomError as error:
         return HttpResponse(str(error), status=503, content_type="text/plain")
-    if status.state == "unknown" and seen in ("", "ready") and _may_come(signed, event_id):
-        status = structs.replace(status, state="ready")
-    told = {"state": status.state, "html": shown(queue, event_id, status)}
+    state: str = status.state
+    if state == "unknown" and status.outcome is None:
+        if seen in ("", "ready") and _may_come(signed, event_id):
+            state, status = "ready", structs.replace(status, state="ready")
+        elif seen in ENDING:  # The history learns of an ending a moment later.
+            state, status = ENDING[seen], structs.replace(status, state="running")
+    told = {"state": state, "html": shown(queue, event_id, status)}
     return JsonResponse(told, headers={"Cache-Control": "no-store"})
 
 
@@ -70,7 +77,7 @@ def _may_come(signed: str, event_id: str) -> bool:
 
 def shown(queue: str, event_id: str, status: EventStatus) -> SafeString:
     """Renders the progress template, which a project may override."""
-    fraction = 1.0 if status.state == "done" else status.progress and status.progress.fraction
+    fraction = 1.0 if status.outcome == "succeeded" else status.progress and status.progress.fraction
     context = {
         "queue": queue,
         "event_id": event_id,

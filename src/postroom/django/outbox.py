@@ -15,6 +15,7 @@ from postroom.base.databases.connections import ConnectionTarget, row_count, set
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import MissingTables
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.errors import OutboxError, PostroomError
 from postroom.extend import (
     OutboxDatabase,
@@ -70,12 +71,13 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
     _carry_out(QueueOperation.publication(queue, messages, delay), using)
 
 
-def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | None:
-    """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
-    return _carry_out(QueueOperation.cancellation(queue, event_id, running), None)
+def cancel_in_transaction(queue: str, event_id: str, running: bool) -> CancelOutcome:
+    """Cancels an event at once, or in a transaction at the commit."""
+    outcome = _carry_out(QueueOperation.cancellation(queue, event_id, running), None)
+    return CancelOutcome.DEFERRED if outcome is None else outcome
 
 
-def _carry_out(operation: QueueOperation, using: str | None) -> bool | None:
+def _carry_out(operation: QueueOperation, using: str | None) -> CancelOutcome | None:
     database_broker.follow()
     alias = _alias_in_transaction(using)
     if alias is not None:
@@ -87,7 +89,7 @@ def _carry_out(operation: QueueOperation, using: str | None) -> bool | None:
     return None
 
 
-def _run_at_once(operation: QueueOperation) -> bool | None:
+def _run_at_once(operation: QueueOperation) -> CancelOutcome | None:
     _put_committed(operation.queue)
     return operation.run()
 

@@ -19,7 +19,7 @@ from .apps import import_workers
 from .connections import keep_caches
 
 if TYPE_CHECKING:
-    from postroom.operate.deploy import Programs
+    from postroom.operate.deploy.plan import Programs
 
 VARIABLE = "DJANGO_SETTINGS_MODULE"
 

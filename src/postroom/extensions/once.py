@@ -12,6 +12,7 @@ from msgspec import structs
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, id_for_job
+from postroom.base.wire.states import CancelOutcome
 from postroom.errors import HOW_TO_GIVE, NAME_THE_FACTORY, DeclarationError, PostroomError, SettingsError, Unsupported
 from postroom.extend import (
     ApplicationDatabase,
@@ -95,11 +96,11 @@ class Once(Extension):
     def maintain(self, queue: str) -> None:
         self._inboxes[queue].tidy()
 
-    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-        """Cancels an event and records it as done, so that the answer is certain on every broker. Returns False if it
-        was recorded already. With ``running`` or ``connection``, or for a job without ``once``, it only calls
-        ``proceed``."""
-        if request.running or request.connection is not None or not _is_once_for_certain(request):
+    def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
+        """Cancels an event and records it as done, so that the outcome is certain on every broker. With ``running``
+        or ``connection``, for a command, or for a job without ``once``, it only calls ``proceed``."""
+        is_plain = not request.running and request.connection is None and request.broker is None
+        if not is_plain or not _is_once_for_certain(request):
             return proceed()
         inbox = _inbox(request.queue)
         inbox.start()
@@ -112,11 +113,12 @@ class Once(Extension):
             return bool(new)
 
         try:
-            return bool(inbox.recording([request.event_id], cancel_if_new))
+            is_new = inbox.recording([request.event_id], cancel_if_new)
         except Retry as error:
             raise PostroomError(
                 f"{request.queue} {request.event_id} cannot be cancelled now, try again: {error}"
             ) from error
+        return CancelOutcome.CANCELLED if is_new else CancelOutcome.TOO_LATE
 
 
 def _is_once_for_certain(request: CancelRequest) -> bool:
@@ -154,9 +156,9 @@ def _run_new(handler: Handler, attempt: Attempt, keep_results: float | None, new
         log.info(text, attempt.queue, attempt.events[index].id)
     if not new:
         if keep_results:
-            from .results.discarded import note_skipped  # most workers keep no results
+            from .results.outcomes import note_skipped  # most workers keep no results
 
-            note_skipped(attempt.queue, attempt.events[0].id, keep_results)
+            note_skipped(attempt.queue, attempt.messages[0], keep_results)
         return None
     rest = structs.replace(
         attempt,

@@ -1,7 +1,7 @@
 """Waits for the result of a job or a flow, and converts it to the type of the function's return annotation.
 
-Each poll reads one row of the table ``results``. The broker is asked only when that row has an outcome, because the
-event may have been requeued or its transaction may not have committed yet, and once more at the timeout.
+Each poll reads one row of the table ``results``, and about once a second the history. The event is looked up in full
+only when one of them has an outcome, because it may have been requeued since, and once more at the timeout.
 """
 
 import time
@@ -13,24 +13,21 @@ from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
+from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.values import ValueType
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import Queue, broker, current, find_assignment, running, uncommitted
 
-from .event_status import EventStatus, known_status
 from .flows.signals import has_flow
+from .locate import EventFacts, in_history, locate
 from .results import outcomes
-from .results.discarded import why_discarded
-from .results.results import Row, results
-from .results.states import ENDED, FlowState
+from .results.results import results
+from .results.stored_outcome import StoredOutcome
 
 POLL_SHARE: Final = 0.2
 """A caller sleeps for this share of the time that it has waited, within the following bounds in seconds."""
 MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 1.0
-
-_OUTCOMES: Final = (*ENDED, FlowState.DEAD)
-"""The states of a row with an outcome. An ended flow has the same integers as the result of a job."""
 
 _STILL: Final = {
     "ready": "it waits for a worker; check that a consumer runs",
@@ -65,6 +62,7 @@ class ResultWait:
                 "after the commit, or enqueue it with with_options(outbox=False)"
             )
         self._began = time.monotonic()
+        self._history_read = self._began
 
     def wait(self) -> Any:
         if (test := current().test_relay) is not None:
@@ -92,7 +90,7 @@ class ResultWait:
         assert row is not None
         return self._value(row)
 
-    def _poll(self) -> Row | None:
+    def _poll(self) -> StoredOutcome | None:
         """Returns the row of an event that is done, or None to keep waiting, also if the broker is unavailable.
         Raises JobFailed, and after the timeout ResultTimeout or BrokerError. Raises PostroomError if a worker would
         wait for its own queue."""
@@ -112,32 +110,37 @@ class ResultWait:
         waited = time.monotonic() - self._began
         return max(0.0, min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL, self._timeout - waited))
 
-    def _look(self, is_last: bool) -> Row | None:
+    def _look(self, is_last: bool) -> StoredOutcome | None:
         """Returns the row of an event that is done. Raises JobFailed if it has ended otherwise. If it has not ended,
         this returns None, or with ``is_last`` raises ResultTimeout."""
-        row = outcomes.outcome(self._queue, self._id)
-        if not is_last and (row is None or row.state not in _OUTCOMES):
+        if not is_last and not self._may_have_ended():
             return None
-        status = known_status(self._queue, self._id)
-        if status is not None and status.state == "dead":
-            raise JobFailed(f"{self._what} has no result: {status.error}", status.error)
-        if status is None or status.state == "done":
-            row = outcomes.outcome(self._queue, self._id)  # again, because it may have ended meanwhile
-            if row is not None and row.state == FlowState.DONE:
-                return row
-            if row is not None and (reason := why_discarded(row)):
-                raise JobFailed(f"{self._what} has no result: {reason}", reason)
+        facts = locate(broker(), self._queue, self._id)
+        if facts.state is EventState.DONE:
+            return facts.stored
+        if facts.outcome not in (None, Outcome.SUCCEEDED):
+            raise JobFailed(f"{self._what} has no result: {facts.error or facts.outcome}", facts.error)
         if is_last:
-            raise self._timed_out(status)
+            raise self._timed_out(facts)
         return None
 
-    def _timed_out(self, status: EventStatus | None) -> ResultTimeout:
+    def _may_have_ended(self) -> bool:
+        stored = outcomes.stored_outcome(broker(), self._queue, self._id)
+        if stored is not None and stored.outcome is not None:
+            return True
+        if time.monotonic() - self._history_read < MAX_POLL_INTERVAL:
+            return False
+        self._history_read = time.monotonic()
+        recorded = in_history(broker(), self._queue, self._id)  # A command that lacks the application writes no row.
+        return recorded is not None and recorded.outcome is not Outcome.SUCCEEDED
+
+    def _timed_out(self, facts: EventFacts) -> ResultTimeout:
         """Returns the ResultTimeout to raise, which says where the event is, or that its id seems to be another
         job's. Such an id cannot be refused earlier, because the caller may have chosen it as the ``event_id`` for
         this job."""
         other, assignment = job_in_id(self._given_id), find_assignment(self._queue)
         if (
-            status is None
+            (facts.state is EventState.UNKNOWN or facts.is_guess)
             and self._job
             and other != self._job
             and assignment is not None
@@ -148,7 +151,7 @@ class ResultWait:
                 f"it ends in {other!r}, another job of the queue {self._queue!r}. If that job has returned the id, "
                 "ask it for the result"
             )
-        return ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(status)}")
+        return ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(facts)}")
 
     def _when(self) -> str:
         return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's workers have run"
@@ -160,9 +163,9 @@ class ResultWait:
                 "call the function directly, give the job another queue, or use the steps of a flow"
             )
 
-    def _value(self, row: Row) -> Any:
-        if why := outcomes.why_not_kept(row):
-            raise PostroomError(f"{self._what} is done, but {why}")
+    def _value(self, stored: StoredOutcome) -> Any:
+        if stored.error:
+            raise PostroomError(f"{self._what} is done, but {stored.error}")
         try:
             annotation = type_hint(self._function, "return")
             value_type = ValueType(annotation)
@@ -172,7 +175,7 @@ class ResultWait:
                 "as JSON"
             ) from error
         try:
-            return value_type.decode(row.body, "")
+            return value_type.decode(stored.row.body, "")
         except BadBody as error:
             raise PostroomError(
                 f"{self._what} is done, but its result does not fit the annotation {name_of(annotation)}: {error}. "
@@ -180,14 +183,13 @@ class ResultWait:
             ) from error
 
 
-def _whereabouts(status: EventStatus | None) -> str:
-    """Returns the part of a timeout's message that says where an event without an outcome is, or may be."""
-    if status is not None and status.state in _STILL:
-        return _STILL[status.state] + (f" (the last attempt failed with {status.error})" if status.error else "")
+def _whereabouts(facts: EventFacts) -> str:
+    """Returns the part of a timeout's message that says where an event without a result is, or may be."""
+    if facts.state in _STILL and not facts.is_guess:
+        return _STILL[facts.state] + (f" (the last attempt failed with {facts.error})" if facts.error else "")
+    if facts.outcome is Outcome.SUCCEEDED:
+        return "it has succeeded, but its result has expired or was deleted"
     unseen = (
         "it is not in its queue" if broker().shows_events else "it may wait in its queue, which RabbitMQ cannot show"
     )
-    return (
-        f"{unseen}. It may be in an open transaction or in the outbox, it may have been cancelled or deleted, its "
-        "result may have expired, or the id may be wrong"
-    )
+    return f"{unseen}. It may be in an open transaction or the outbox, may have ended long ago, or the id is wrong"

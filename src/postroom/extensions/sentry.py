@@ -12,7 +12,7 @@ from typing import Any
 from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.extend import Extension, find_queue
+from postroom.extend import Ending, Extension, Interest, find_queue
 
 log = logging.getLogger("postroom")
 
@@ -75,8 +75,12 @@ class Sentry(Extension):
         except Exception:
             log.warning("the failure of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
 
-    def on_crash(self, queue: str, message: Message) -> None:
+    def interest(self, queue: str) -> Interest:
+        return Interest.CRASHES
+
+    def on_ended(self, ending: Ending) -> None:
         """Reports the reason of the dead letter as a message, because there is no exception."""
+        queue, message = ending.queue, ending.message
         sdk = _initialised_sdk()
         if sdk is None:
             return
@@ -86,7 +90,7 @@ class Sentry(Extension):
                 scope.set_tag("event", message.id)
                 scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS)))
                 scope.fingerprint = ["postroom", "crash", queue]
-                sdk.capture_message(f"{queue}: {h.text(message.headers, h.REASON)}", "error")
+                sdk.capture_message(f"{queue}: {ending.reason}", "error")
         except Exception:
             log.warning("the crash of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
 

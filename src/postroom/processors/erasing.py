@@ -1,4 +1,4 @@
-"""The processors' part in ``postroom erase``.
+"""The processors' part in ``postroom erase``, and in the endings of Django's tasks.
 
 A process loads this extension at its first publish, perhaps without a Django project, so the ORM is imported late."""
 
@@ -9,15 +9,26 @@ from typing import Any
 from django.apps import apps
 from django.utils.module_loading import module_has_submodule
 
+from postroom import Bury, Drop
 from postroom.django.toolkit import Value
 from postroom.errors import PostroomError
-from postroom.extend import Erasure, Extension
+from postroom.extend import Cause, Ending, Erasure, Extension, Interest
 
 _USER_FIELDS = (("user",), ("user_id",), ("user", "id"))
 
 
 class AppTables(Extension):
-    """Erases a value from the tables of the installed processors."""
+    """Erases a value from the tables of the installed processors, and keeps the results of tasks up to date."""
+
+    def interest(self, queue: str) -> Interest:
+        is_task = queue.startswith("tasks.") and apps.ready and apps.is_installed("postroom.processors.tasks")
+        return Interest.ALL if is_task else Interest.NONE
+
+    def on_ended(self, ending: Ending) -> None:
+        from .tasks.endings import mark_as_failed
+
+        error = Bury(ending.reason) if ending.is_burial else Drop(ending.reason)
+        mark_as_failed(ending.queue, ending.message.id, error, may_be_running=ending.cause is not Cause.MARKED)
 
     def erase(self, erasure: Erasure) -> None:
         with erasure.place("The tables of Postroom's apps"):

@@ -15,6 +15,7 @@ from postroom.base.databases.connections import ConnectionPool
 from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.errors import NAME_THE_URL, DeclarationError, PostroomError, SettingsError
 from postroom.extend import (
     Bridge,
@@ -171,13 +172,15 @@ class SQLAlchemyDatabase:
         elif not operation.is_empty():
             self._hold(uses, operation)
 
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
+    def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
         operation = QueueOperation.cancellation(queue, event_id, running)
         if not (uses := self._candidates(operation.describe())):
             sessions.refuse_if_late(operation.describe())
-            return operation.run()
+            outcome = operation.run()
+            assert outcome is not None
+            return outcome
         self._hold(uses, operation)
-        return None
+        return CancelOutcome.DEFERRED
 
     def _hold(self, uses: list[Use], operation: QueueOperation) -> None:
         its = held.Held(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from postroom.core.outbox.rows import Row, Transaction
 from postroom.core.publish.publish import deliver
+from postroom.core.queues.deleted_events import cancel_now
 from postroom.core.runtime.runtime import broker
 from postroom.core.runtime.worker_loop import awaited_here
 
@@ -118,6 +119,6 @@ class Commits:
 
 def _publish(row: Row) -> None:
     if row.meta.cancel:
-        broker().cancel(row.queue, row.message.id, row.meta.running)
+        cancel_now(broker(), row.queue, row.message.id, row.meta.running)
     else:
         deliver(row.queue, [row.message], row.meta.due - row.message.published if row.meta.due else 0.0)

@@ -19,6 +19,8 @@ from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
 from postroom.core.executor.protocol import Failed, QueueDeclaration
 from postroom.core.executor.runner import QueueRunner
+from postroom.core.history.recorder import Recorder
+from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Throttle
@@ -56,7 +58,7 @@ class Drain(InlineConsumer):
         self._existing: list[str] = []  # queues in the broker
         self._runs = 0
         self._error: BaseException | None = None
-        self._log = _SilentLog()
+        self._log: _SilentLog = _SilentLog(broker)
         loop = JumpingLoop(broker, self.stop)
         chance = Faults.active.dice.random if Faults.active else random.random  # so that a seed repeats it
         super().__init__(
@@ -74,6 +76,7 @@ class Drain(InlineConsumer):
                 self._loop.run_until_complete(self.open([]))
                 self.run()
             finally:
+                self._log.write_history()
                 for queue, timer in self._held or ():
                     self.broker.put(queue, [timer.message], timer.since - self.broker.clock())
         if self._error is not None:
@@ -177,6 +180,13 @@ class Drain(InlineConsumer):
 
 class _SilentLog(Log):
     """Counts outcomes but writes nothing, so that a test's log has only the lines of its own code."""
+
+    def __init__(self, broker: MemoryBroker) -> None:
+        super().__init__()
+        self._history = self._recorder = Recorder(store_of(broker), {}, "", has_thread=False)
+
+    def write_history(self) -> None:
+        self._recorder.close(0.0)
 
     def _write(self, *line: object, **fields: object) -> None:
         pass

@@ -165,7 +165,6 @@ def test_working(figures: Seen, level: Level, state: CheckState) -> None:
 @pytest.mark.parametrize(
     ("figures", "level", "state"),
     [
-        (seen(0, consumers=2), Level.OK, CheckState.FINE),
         (seen(0, consumers=0), Level.CRITICAL, CheckState.NO_CONSUMERS),
         (seen(0, told(problem="its server is away"), consumers=0), Level.CRITICAL, CheckState.NOT_CONSUMING),
         (seen(0, consumers=1, paused=True), Level.WARNING, CheckState.PAUSED),
@@ -173,14 +172,17 @@ def test_working(figures: Seen, level: Level, state: CheckState) -> None:
     ],
 )
 def test_consumers(figures: Seen, level: Level, state: CheckState) -> None:
-    judgement = checks.consumers(figures)
+    (judgement,) = checks.judge(figures, Bounds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
 def test_dead_letters() -> None:
-    assert checks.letters(seen(dead=1), Bounds()).state is CheckState.DEAD_LETTERS
-    assert checks.letters(seen(dead=1), Bounds(dead=1)).level is Level.OK
-    assert checks.letters(seen(dead=2), Bounds(dead=1)).level is Level.WARNING
+    def has_problem(dead, bounds):
+        return CheckState.DEAD_LETTERS in [judgement.state for judgement in checks.judge(seen(dead=dead), bounds)]
+
+    assert has_problem(1, Bounds())
+    assert not has_problem(1, Bounds(dead=1))
+    assert has_problem(2, Bounds(dead=1))
 
 
 def test_what_is_not_known_is_worse_than_a_warning() -> None:

@@ -20,6 +20,7 @@ from postroom.base.policy.verdict import (
     too_large,
 )
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import of_error
 from postroom.base.wire.steps import StepReport
@@ -35,7 +36,12 @@ def message(**headers: str | float) -> Message:
 
 
 def after(kind: FailureKind, message: Message, after: float = 0.0, limits: Limits = LIMITS) -> Verdict:
-    return after_failure(message, FailedAttempt(kind, "ValueError: no", "the traceback", after, 0.1), limits, NOW)
+    return after_failure(
+        message,
+        FailedAttempt(kind, ErrorInfo.from_stored("ValueError: no"), "the traceback", after, 0.1),
+        limits,
+        NOW,
+    )
 
 
 def test_the_first_failure() -> None:
@@ -54,7 +60,10 @@ def test_the_first_failure() -> None:
 
 def test_a_retried_event_has_a_short_traceback() -> None:
     verdict = after_failure(
-        message(), FailedAttempt(FailureKind.FAILED, "no", "begin" + "x" * 5000 + "end", 0.0, 0.1), LIMITS, NOW
+        message(),
+        FailedAttempt(FailureKind.FAILED, ErrorInfo.from_stored("no"), "begin" + "x" * 5000 + "end", 0.0, 0.1),
+        LIMITS,
+        NOW,
     )
     assert isinstance(verdict, Reschedule)
     traceback = h.text(verdict.headers, h.TRACEBACK)
@@ -106,7 +115,7 @@ def test_the_signals() -> None:
 
 
 def test_a_counted_retry_is_a_failure_after_the_pause_that_the_worker_wants() -> None:
-    busy = FailedAttempt(FailureKind.RETRY, "busy", "", 60.0, 0.1, max_attempts=3)
+    busy = FailedAttempt(FailureKind.RETRY, ErrorInfo.from_stored("busy"), "", 60.0, 0.1, max_attempts=3)
     first = after_failure(message(), busy, LIMITS, NOW)
     assert isinstance(first, Reschedule)
     assert (first.delay, first.headers[h.ATTEMPTS]) == (60.0, 1)
@@ -143,7 +152,10 @@ def test_an_event_that_has_begun_has_found_its_code(kind: FailureKind) -> None:
 def test_an_event_with_a_key_waits_in_its_place_for_newer_code() -> None:
     limits = structs.replace(LIMITS, in_place=True)
     verdict = after_failure(
-        message(generation=4, newer_since=1.0), FailedAttempt(FailureKind.NEWER, "no", "", 0.0, 0.1), limits, NOW
+        message(generation=4, newer_since=1.0),
+        FailedAttempt(FailureKind.NEWER, ErrorInfo.from_stored("no"), "", 0.0, 0.1),
+        limits,
+        NOW,
     )
     assert isinstance(verdict, Reschedule)
     assert verdict.headers[h.GENERATION] == 4
@@ -275,7 +287,14 @@ def test_a_burial() -> None:
 def test_the_headers_say_where_and_how_the_latest_attempt_has_failed() -> None:
     event, limits, seen = message(), Limits(9, 1.0, 9), []
     for step in ("charge", None, "pack", ""):
-        failed = FailedAttempt(FailureKind.FAILED, "its executor is fine", "", 0.0, 0.1, steps=StepReport(step or ""))
+        failed = FailedAttempt(
+            FailureKind.FAILED,
+            ErrorInfo.from_stored("its executor is fine"),
+            "",
+            0.0,
+            0.1,
+            steps=StepReport(step or ""),
+        )
         verdict = (
             after_crash(event, "died", limits, NOW) if step is None else after_failure(event, failed, limits, NOW)
         )

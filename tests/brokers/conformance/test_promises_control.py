@@ -367,15 +367,15 @@ def test_the_consumer_that_has_an_event_is_asked_to_cancel_it(site: Site, broker
     holders = [site.consumer() for _ in range(2)]
     for each, (first, second) in [(each, ids(each.take(queue, 2))) for each in holders]:
         each.answers = {(queue, first): True, (queue, second): False}
-        assert broker.cancel_in_hand(queue, first, Cancelling.BURY) is True
-        assert broker.cancel(queue, second, running=False) is False
+        assert broker.cancel_in_hand(queue, first, Cancelling.BURY).answer is True
+        assert broker.cancel(queue, second, running=False).answer is False
         asked = [(first, Cancelling.BURY), (second, Cancelling.UNSTARTED)]
         assert [(event, how) for _, event, how in each.cancelled if event in (first, second)] == asked
-        assert broker.cancel(queue, second, running=True) is False
+        assert broker.cancel(queue, second, running=True).answer is False
         assert each.cancelled[-1][1:] == (second, Cancelling.ANY)
-        assert broker.cancel(queue, first, running=True) is True
-    assert broker.cancel_in_hand(queue, "unknown", Cancelling.ANY) is None
-    assert broker.cancel(new_queue(), sent[0].id, running=True) is False
+        assert broker.cancel(queue, first, running=True).answer is True
+    assert broker.cancel_in_hand(queue, "unknown", Cancelling.ANY).answer is None
+    assert broker.cancel(new_queue(), sent[0].id, running=True).answer is False
 
 
 @pytest.mark.parametrize("running", [False, True])
@@ -386,7 +386,7 @@ def test_a_cancellation_outlasts_the_consumer_that_has_confirmed_it(site, broker
     lost = site.consumer()
     first, _ = ids(lost.take(queue, 2))
     lost.answers = {(queue, first): True}
-    assert broker.cancel(queue, first, running=running) is True
+    assert broker.cancel(queue, first, running=running).answer is True
     lost.close()  # without an acknowledgement
     assert ids(site.consumer().take(queue, 1)) == ids(sent[1:])
 
@@ -397,12 +397,12 @@ def test_a_cancelled_event_that_waits_is_never_delivered(site: Site, broker: Bro
     broker.publish(queue, sent := messages(4), 0, PATIENCE)
     assert ids(present.take(queue, 1)) == ids(sent[:1])
     for event in sent[1:3]:
-        assert broker.cancel(queue, event.id, running=False) is not False
+        assert broker.cancel(queue, event.id, running=False).answer is not False
     present.subscribe(queue, 2)
     assert ids(present.next(queue, 1)) == [sent[3].id]
     broker.publish(queue, later := messages(3), 0, PATIENCE)
     present.close()
-    assert broker.cancel(queue, later[0].id, running=False) is not False
+    assert broker.cancel(queue, later[0].id, running=False).answer is not False
     assert sorted(ids(site.consumer().take(queue, 4))) == sorted(ids([sent[0], sent[3], *later[1:]]))
 
 

@@ -26,7 +26,7 @@ def test_the_next_ones_are_shown_first(broker: Broker, queue: str) -> None:
 def test_a_cancelled_one_never_comes(site: Site, broker: Broker, queue: str) -> None:
     cancelled, kept = event(), event()
     broker.publish(queue, [cancelled, kept], 64, 30)
-    assert broker.cancel(queue, cancelled.id, running=False) is True
+    assert broker.cancel(queue, cancelled.id, running=False).answer is True
     assert not broker.cancel(queue, cancelled.id, running=False)
     assert not broker.cancel(queue, "unknown", running=False)
     broker.make_due(queue, lambda message: True)

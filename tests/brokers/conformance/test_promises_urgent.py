@@ -123,7 +123,7 @@ def test_they_stay_urgent(site: Site, broker: Broker, queue: str) -> None:
 def test_commands_see_one_queue(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, hurried := urgent(3), 0, 30)
     broker.publish(queue, messages(2), 0, 30)
-    assert broker.cancel(queue, hurried[0].id, running=False) is not False
+    assert broker.cancel(queue, hurried[0].id, running=False).answer is not False
     broker.pause(queue)
     consumer = site.consumer()
     consumer.subscribe(queue, 10, beyond=10)

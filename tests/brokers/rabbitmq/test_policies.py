@@ -20,7 +20,7 @@ from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import probes, topology
 from postroom.errors import BrokerError, NotPublished
-from postroom.operate.health import ProblemFinder
+from postroom.operate.health.problems import ProblemFinder
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests import forked

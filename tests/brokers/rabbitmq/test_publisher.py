@@ -289,7 +289,7 @@ def test_the_first_publish_after_the_connection_died_in_silence(
 def test_publishes_that_a_dead_connection_took_none_of_go_out_by_the_next(broker: RabbitMQBroker, queue: str) -> None:
     """They waited for the end of an alarm, and are written together before the loss is noticed."""
     broker.publish(queue, [message()], 0, 30)
-    its = broker._publisher._io.sender
+    its = broker._publisher._io.service
     connection = its._connection
     assert connection is not None
     connection.blocked = True

@@ -154,7 +154,7 @@ def test_a_request_that_a_dead_connection_did_not_take_goes_out_by_the_next(brok
     """The connection is found to be dead when the request is written, before its loss is noticed."""
     queue = new_queue()
     ask(broker, queue)
-    its = broker._requests._io.sender
+    its = broker._requests._io.service
     busy, go_on = threading.Event(), threading.Event()
     its._loop.call_soon_threadsafe(busy.set)
     its._loop.call_soon_threadsafe(go_on.wait, PATIENCE)

@@ -6,7 +6,7 @@ from itertools import accumulate
 
 import pytest
 
-from postroom.operate.health import held_back
+from postroom.operate.health.bottlenecks import held_back
 
 APP = "tests.apps.sized"
 

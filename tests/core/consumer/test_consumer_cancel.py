@@ -8,7 +8,8 @@ import pytest
 from postroom.base.wire import headers as h
 from postroom.brokers.questions import Cancelling
 from postroom.errors import BrokerError
-from postroom.operate.events import cancel_waiting_event, stop_running_event
+from postroom.operate.events.cancel import cancel_waiting_event
+from postroom.operate.events.interventions import stop_running_event
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
@@ -63,7 +64,7 @@ def test_a_consumer_that_does_not_answer_has_not_refused(stage: Stage) -> None:
     stage.until(lambda: stage.ns("begin"))
     consumer.send_signal(signal.SIGSTOP)
     try:
-        assert stage.broker.cancel("plain", event, running=False) is None
+        assert stage.broker.cancel("plain", event, running=False).answer is None
     finally:
         consumer.send_signal(signal.SIGCONT)
         stage.open_gate()
@@ -99,7 +100,7 @@ def test_a_way_of_cancelling_that_this_version_does_not_know_is_refused(stage: S
     (event,) = stage.publish("plain", {"do": "gate", "n": 1})
     stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns("begin"))
-    assert stage.broker.cancel_in_hand("plain", event, "later") is False
+    assert stage.broker.cancel_in_hand("plain", event, "later").answer is False
     stage.open_gate()
     stage.until(lambda: stage.ns() == [1])
 

@@ -7,9 +7,9 @@ import pytest
 
 from postroom.base.policy.checks import Bounds, CheckState
 from postroom.base.wire import headers as h
-from postroom.operate.health import run_checks
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.queue_checks import check_queues
 from testbed.waiting import PATIENCE
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
@@ -43,7 +43,7 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_of
     (problem,) = ProblemFinder(stage.broker).of_queues(found)
     assert problem.state is CheckState.BACKLOG_BURST
     assert f"98 events waiting need about {minutes * 60:,} s to clear" in problem.what
-    (status, *_) = run_checks.of_queues("queues", stage.broker, [queue], found, lambda _: Bounds()).statuses
+    (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: Bounds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
 
 

@@ -217,7 +217,7 @@ def test_an_event_is_cancelled_that_waits_for_another_of_its_key(stage: Stage) -
     events = publish(stage, "ordered_threads", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in (1, 2, 3)))
     stage.consumer("--queue", "ordered_threads", app=APP)
     stage.until(lambda: stage.ns("begin"))
-    assert stage.broker.cancel("ordered_threads", events[2], running=False) is not False
+    assert stage.broker.cancel("ordered_threads", events[2], running=False).answer is not False
     stage.open_gate()
     stage.until(lambda: "a-3" in stage.ns() and stage.empty("ordered_threads"))
     assert ends(stage, "a") == [0, 1, 3]

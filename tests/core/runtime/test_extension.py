@@ -50,8 +50,9 @@ class AttemptsByTenant(Extension):
     def on_failure(self, queue, message, error, failed) -> None:
         self.failures[message.headers["tenant"], type(error).__name__] += 1
 
-    def on_buried(self, queue, message) -> None:
-        self.dead[message.headers["tenant"]] += 1
+    def on_ended(self, ending) -> None:
+        if ending.is_burial:
+            self.dead[ending.message.headers["tenant"]] += 1
 
     def cancel(self, request, proceed):
         cancelled = proceed()

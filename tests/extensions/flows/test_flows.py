@@ -30,7 +30,7 @@ from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import dead
-from postroom.operate.events.purge import cancel_waiting_event, purge_dead_letters, purge_queue
+from postroom.operate.events.cancel import cancel_waiting_event, purge_dead_letters, purge_queue
 from postroom.testing.room import Room
 
 done: list[str] = []
@@ -466,7 +466,7 @@ def test_what_is_cancelled_or_deleted_is_forgotten(postroom: Room) -> None:
 
     cancelled, purged = (queue_json_publish("shop", "wait") for _ in range(2))
     postroom.drain()
-    assert cancel_waiting_event(broker(), "shop", cancelled) is True
+    assert cancel_waiting_event(broker(), "shop", cancelled).answer is True
     assert cancel_event("shop", cancelled) is False
     notify_flow("shop", cancelled, "paid")
     postroom.drain()

@@ -12,7 +12,7 @@ from postroom.cli.main import main
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker, override
 from postroom.extensions.results.results import results_of
-from postroom.operate.events import inspect_flow
+from postroom.operate.events.flow_details import inspect_flow
 from postroom.operate.health.metrics import MetricsReader
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage

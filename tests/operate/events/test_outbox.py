@@ -18,7 +18,7 @@ from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE
 from testbed.waiting import eventually as awaited
 from tests.operate.deploy.test_deploy import nagios_folder
-from tests.operate.health.test_run_checks import check
+from tests.operate.health.test_queue_checks import check
 from tests.project import Project, Result, eventually
 
 APPLICATION = """
@@ -113,7 +113,7 @@ def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
 def test_the_problem_counts_the_events_so_that_alerts_notice_growth(shop: Shop) -> None:
     shop.commit(shop.invites, [45, 44, 43])
     program = (
-        "import shop; from postroom.operate.health.run_checks import check_outbox;"
+        "import shop; from postroom.operate.health.service_checks import check_outbox;"
         "print([each.count for each in check_outbox([], (30, 120)).statuses])"
     )
     printed = subprocess.check_output([sys.executable, "-c", program], cwd=shop.folder, env=shop.environment)

@@ -25,11 +25,12 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, SettingsError
-from postroom.operate.health import ProblemFinder, alerts
+from postroom.operate.health import alerts
 from postroom.operate.health.alert_checker import Checker, Findings
 from postroom.operate.health.alert_delivery import send
 from postroom.operate.health.alert_incidents import HOUR, RESOLVE, Alert, Incident, compare
 from postroom.operate.health.alert_messages import AlertMessage
+from postroom.operate.health.problems import ProblemFinder
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import ROOT, Stage

@@ -15,8 +15,11 @@ from postroom.brokers.connect import connect
 from postroom.celery.extension import CeleryExtension
 from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes
 from postroom.core.runtime import runtime
-from postroom.operate.health import Exporter, MetricsReader, ProblemFinder, exporter, prometheus_text
-from postroom.operate.health.prometheus import broker_up
+from postroom.operate.health import exporter
+from postroom.operate.health.exporter import Exporter
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.prometheus import broker_up, prometheus_text
 from testbed.waiting import PATIENCE
 
 

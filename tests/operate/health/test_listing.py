@@ -16,7 +16,7 @@ from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import OutboxState
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
-from postroom.operate.health.run_checks import ALL_CONSUMERS
+from postroom.operate.health.queue_state import ALL_CONSUMERS
 
 
 class Patchy(MemoryBroker):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from .failures import MANY, Failure, FailureReport, always_failing, needs_newer_code
+from .failures import MANY, Failure, FailureReport, always_failing, fails_intermittently, needs_newer_code
 from .report import Running, WorkerReport, backlog, main_occupant, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
@@ -60,6 +60,7 @@ class CheckState(enum.StrEnum):
     OLD_FILE = "old-file"
     UNDELIVERED_ALERT = "undelivered-alert"
     OFTEN_FAILING = "often-failing"
+    RETRYING = "retrying"
     DROPPED = "dropped"
     OLD_PAUSE = "old-pause"
     SCHEDULE_LATE = "schedule-late"
@@ -118,24 +119,23 @@ class Judgement(Struct, frozen=True):
     seconds: float | None = None
 
 
-def consumers(seen: Seen) -> Judgement:
-    if seen.paused:  # on RabbitMQ no consumer is subscribed then
-        return Judgement(Level.WARNING, CheckState.PAUSED)
-    return _unconsumed(seen) if _deserted(seen) else Judgement(Level.OK, CheckState.FINE)
+def judge(seen: Seen, bounds: Bounds) -> list[Judgement]:
+    """Returns everything that is wrong with a queue, the worst first and each state once. The dead letters are a
+    matter of their own, and come last."""
+    found: dict[CheckState, Judgement] = {}
+    for judgement in (working(seen, bounds), waiting(seen, bounds)):
+        if judgement.level:
+            found.setdefault(judgement.state, judgement)
+    ordered = sorted(found.values(), key=lambda judgement: -SEVERITY.index(judgement.level))
+    if seen.dead > bounds.dead:
+        ordered.append(Judgement(Level.WARNING, CheckState.DEAD_LETTERS))
+    return ordered
 
 
 def abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) -> bool:
     """Returns whether old events wait in a queue that is not paused and has no consumer. ``oldest`` is the age of the
     oldest one. If the broker does not know it, every event counts as old."""
     return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED)
-
-
-def letters(seen: Seen, bounds: Bounds) -> Judgement:
-    """Returns a warning if the queue has more than ``bounds.dead`` dead letters, and otherwise FINE."""
-    level, state = (
-        (Level.WARNING, CheckState.DEAD_LETTERS) if seen.dead > bounds.dead else (Level.OK, CheckState.FINE)
-    )
-    return Judgement(level, state)
 
 
 def waiting(seen: Seen, bounds: Bounds) -> Judgement:
@@ -199,10 +199,10 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
 
 
 def failing(seen: Seen) -> Judgement | None:
-    """Returns FAILING if every event fails, unless the failed events are gone, and otherwise None. Fewer than
+    """Returns FAILING if every event fails, unless the failed events are gone or one has just succeeded. Fewer than
     ``MANY`` failed events only warn, because the events themselves may be bad."""
     failures = always_failing(seen.failures)
-    if are_gone(failures, seen):
+    if are_gone(failures, seen) or fails_intermittently(seen.failures):
         return None
     return Judgement(
         Level.CRITICAL if len(failures) >= MANY else Level.WARNING, CheckState.FAILING, failures[0].seconds

@@ -31,6 +31,11 @@ RECOVERED_BY: Final = 50
 JUST_SUCCEEDED: Final = 10.0
 """Seconds after a success in which a worker that fails often is not said to fail with every event."""
 MAX_ERRORS: Final = 20
+ENDLESS_RETRIES: Final = ((60.0, 150, MANY), (300.0, 10, MANY), (3600.0, 10, 1))
+"""The seconds, retries and different events from which ``Retry`` without any success is a problem. A job that polls
+for a result asks for a few retries of one event, and stays below each of them."""
+RETRY_GRACE: Final = 120.0
+"""Seconds after the time of the latest retry, after which the events must be gone."""
 
 Fate = Literal["", "retried", "buried"]
 """What has become of a failed event. It is empty for a request, for a step that its flow catches, and if unknown."""
@@ -76,6 +81,23 @@ class Expiries(Struct, frozen=True):
     quiet: float
 
 
+class Retries(Struct):
+    """How often a job has raised ``Retry`` since its last success, which was at least ``seconds`` ago. ``events``
+    has the first few of the events, and ``reason`` is the ``signature`` of the latest reason."""
+
+    name: str
+    seconds: float = 0.0
+    count: int = 0
+    events: set[str] = set()
+    reason: str = ""
+
+
+class _RetryStreak(Struct):
+    retries: Retries
+    began: float
+    ends: float = 0.0
+
+
 class EndedFlows(Struct, omit_defaults=True):
     """The ``count`` of flows that have returned. ``failed_in`` counts those with a failed step, by step."""
 
@@ -118,6 +140,30 @@ class Failures:
         self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE)  # only those with attempts
         self._errors: deque[_FailedAttempt] = deque(maxlen=100)
         self._streak = 0
+        self._retries: dict[str, _RetryStreak] = {}  # by the events' name
+
+    @property
+    def has_retries(self) -> bool:
+        return bool(self._retries)
+
+    def retried(self, now: float, event: str, name: str, reason: str, delay: float) -> None:
+        """Records a ``Retry`` that counts as no attempt."""
+        streak = self._retries.get(name)
+        if streak is None or now > streak.ends:
+            if streak is None and len(self._retries) >= MAX_ERRORS:
+                self._retries.pop(next(iter(self._retries)))
+            streak = self._retries[name] = _RetryStreak(Retries(name), now)
+        streak.ends = max(streak.ends, now + delay + RETRY_GRACE)
+        streak.retries.seconds = now - streak.began
+        streak.retries.count += 1
+        streak.retries.reason = reason[:300]
+        if len(streak.retries.events) < MANY:
+            streak.retries.events.add(event)
+
+    def end_retries(self, names: Iterable[str]) -> None:
+        """Records that events with these names have succeeded."""
+        for name in names:
+            self._retries.pop(name, None)
 
     def consumed(self, now: float, events: int = 1) -> None:
         self._consumed = now
@@ -152,7 +198,12 @@ class Failures:
     def report(self, now: float, release: str = "") -> "FailureReport":
         failures = [Failure(event, now - its[0], *its[1:]) for event, its in self._latest.items()]
         consumed, newer = (None if at is None else now - at for at in (self._consumed, self._newer))
-        return FailureReport(consumed, failures, newer, self._recent(now), self._expiries(now), self._origin, release)
+        streaks = [streak.retries for streak in self._retries.values() if now <= streak.ends]
+        retries = [
+            structs.replace(streak, events=set(streak.events), reason=signature(streak.reason)) for streak in streaks
+        ]
+        recent, expiries = self._recent(now), self._expiries(now)
+        return FailureReport(consumed, failures, newer, recent, expiries, self._origin, release, retries)
 
     def _expiries(self, now: float) -> Expiries | None:
         quiet, consumed = now - self._expired_at, math.inf if self._consumed is None else now - self._consumed
@@ -193,6 +244,7 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
     expiries: Expiries | None = None
     origin: Origin = Origin()
     release: str = ""
+    retries: list[Retries] = []
 
     @property
     def is_clean(self) -> bool:
@@ -205,7 +257,7 @@ def to_store(report: FailureReport) -> FailureReport:
     reach the stream that stores it."""
     if report.is_clean:
         return FailureReport(report.consumed)
-    return structs.replace(report, newer=None, recent=structs.replace(report.recent, errors={}))
+    return structs.replace(report, newer=None, retries=[], recent=structs.replace(report.recent, errors={}))
 
 
 def remainder(stored: FailureReport, age: float, succeeded: float, successes: int) -> FailureReport:
@@ -233,6 +285,21 @@ def still_expiring(reports: Sequence[FailureReport]) -> list[Expiries]:
     """Returns the consumers' expiries, except those from which the queue has recovered."""
     succeeded = last_success(reports)
     return [each.expiries for each in reports if each.expiries and not _is_over(each.expiries.quiet, succeeded)]
+
+
+def endless_retries(reports: Sequence[FailureReport]) -> list[Retries]:
+    """Returns the jobs that have done nothing but raise ``Retry`` for too long, with the sums of all consumers."""
+    totals: dict[str, Retries] = {}
+    for retries in (retries for report in reports for retries in report.retries):
+        total = totals.setdefault(retries.name, Retries(retries.name, retries.seconds, reason=retries.reason))
+        total.seconds = min(total.seconds, retries.seconds)  # The job may have succeeded in one of the consumers.
+        total.count += retries.count
+        total.events |= retries.events
+    return [total for total in totals.values() if any(_reaches(total, *threshold) for threshold in ENDLESS_RETRIES)]
+
+
+def _reaches(retries: Retries, seconds: float, count: int, events: int) -> bool:
+    return retries.seconds >= seconds and retries.count >= count and len(retries.events) >= events
 
 
 def needs_newer_code(reports: Sequence[FailureReport]) -> bool:

@@ -6,6 +6,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply, of_error
 from postroom.base.wire.steps import StepReport
@@ -92,13 +93,15 @@ class FailureKind(StrEnum):
         return self in (FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.CANCELLED, FailureKind.EXPIRED)
 
 
-class Ending(StrEnum):
-    """The values of the header ``UNRECORDED``."""
+class Unrecorded(StrEnum):
+    """The values of the header ``UNRECORDED``: how an event has ended that its extensions do not know of yet."""
 
     FAILED = "failed"
     CANCELLED = "cancelled"
     DISCARDED = "discarded"
     """The event was cancelled, and leaves no dead letter."""
+    REPLACED = "replaced"
+    """Another event does its work, and it leaves no dead letter."""
 
 
 class FailedAttempt(Struct):
@@ -110,7 +113,7 @@ class FailedAttempt(Struct):
     """
 
     kind: FailureKind
-    error: str
+    info: ErrorInfo
     traceback: str
     after: float
     seconds: float
@@ -120,8 +123,21 @@ class FailedAttempt(Struct):
     steps: StepReport | None = None
 
     @property
+    def error(self) -> str:
+        return str(self.info)
+
+    @property
     def step(self) -> str:
         return "" if self.steps is None else self.steps.step
+
+
+def is_acknowledged(message: Message, failed: FailedAttempt, now: float) -> bool:
+    """Returns whether a failed event is neither retried nor buried. A request's error is its reply."""
+    if failed.kind.discards or h.REPLY_TO not in message.headers:
+        return failed.kind.discards
+    if failed.kind is FailureKind.RETRY:
+        return now + failed.after >= (h.moment(message.headers, h.DEADLINE) or math.inf)
+    return failed.kind is not FailureKind.BURY
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
@@ -129,15 +145,11 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
     headers = message.headers
-    if kind.discards:
+    if is_acknowledged(message, failed, moment.now):
         return Ack()
-    if h.REPLY_TO in headers:
-        if kind not in (FailureKind.RETRY, FailureKind.BURY):
-            return Ack()  # its error is the answer
-        if kind is FailureKind.RETRY and moment.now + after >= (h.moment(headers, h.DEADLINE) or math.inf):
-            return Ack()
     if kind is FailureKind.RETRY and failed.max_attempts is None:
-        return _again(message, _cleared(h.rescheduled(headers)), after, limits, moment)
+        asked = h.rescheduled(headers, retries=h.number(headers, h.RETRIES) + 1)
+        return _again(message, _cleared(asked), after, limits, moment)
     headers = {name: value for name, value in headers.items() if name != h.FAILED_STEP}
     if failed.step:
         headers[h.FAILED_STEP] = failed.step
@@ -263,14 +275,20 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
     return Bury(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
 
 
-def unrecorded(burial: Bury, ending: Ending) -> Bury:
+def unrecorded(burial: Bury, ending: Unrecorded) -> Bury:
     """Returns the burial of an event whose extension must first record the ``ending``."""
     return Bury(burial.headers | {h.UNRECORDED: ending.value})
 
 
+def cancelled_unseen(headers: Headers, now: float) -> Headers:
+    """Returns the headers with which a consumer records that an event was cancelled, instead of running it."""
+    ending: Headers = {h.DIED: now, h.REASON: "it was cancelled", h.UNRECORDED: Unrecorded.DISCARDED.value}
+    return {**headers, **ending, h.BURYING: True}
+
+
 def recorded(burial: Bury) -> Ack | Bury:
     """Returns what is left to do of an ``unrecorded`` burial, once the ending has been recorded."""
-    if burial.headers[h.UNRECORDED] == Ending.DISCARDED:
+    if burial.headers[h.UNRECORDED] in (Unrecorded.DISCARDED, Unrecorded.REPLACED):
         return Ack()
     return Bury({name: value for name, value in burial.headers.items() if name != h.UNRECORDED})
 
@@ -291,16 +309,15 @@ def burial_resumed(headers: Headers) -> Bury:
 # Requests
 
 
-def reply_to_failure(kind: FailureKind, error: str, verdict: Verdict) -> Reply | None:
+def reply_to_failure(kind: FailureKind, error: ErrorInfo, verdict: Verdict) -> Reply | None:
     """Returns the error reply for a failed request, or None if it will be retried or its caller has given up."""
     if isinstance(verdict, Reschedule) or kind is FailureKind.EXPIRED:
         return None
     if kind is FailureKind.FAILED:
-        name, _, text = error.partition(": ")
-        return of_error(name, text)
+        return of_error(error.type, error.message)
     if kind in (FailureKind.UNDECODABLE, FailureKind.NEWER):
-        return of_error("BadBody", error)
-    return of_error(kind.capitalize(), error)
+        return of_error("BadBody", str(error))
+    return of_error(kind.capitalize(), str(error))
 
 
 def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:

@@ -171,6 +171,13 @@ def apart(work: Callable[[], T], name: str, seconds: float) -> T:
     return returned[0]
 
 
+def off_the_loop(work: Callable[[], T], seconds: float = 30.0) -> T:
+    """Returns ``work()``. If an event loop runs on this thread, calls it on another, and waits up to ``seconds``."""
+    import asyncio
+
+    return work() if asyncio._get_running_loop() is None else apart(work, "postroom-results", seconds)
+
+
 def in_background(work: Callable[[], T], name: str = "postroom-background") -> "Future[T]":
     """Calls ``work`` on a new daemon thread, and returns a future of its result."""
     from concurrent.futures import Future  # a process that only publishes does not need it

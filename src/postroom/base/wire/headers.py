@@ -21,6 +21,7 @@ HARD_TIMEOUT: Final = "postroom-hard-timeout"  # seconds of run time after which
 CALL: Final = "postroom-call"  # True: ``enqueue`` has published it, and the payload has arguments by their names
 VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many failed attempts count towards max_attempts
+RETRIES: Final = "postroom-retries"  # how often its worker has raised a Retry that counts as no attempt
 CRASHES: Final = "postroom-crashes"  # how many crashes count towards max_crashes
 FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
 GENERATION: Final = "postroom-generation"  # how often it was rescheduled: distinguishes retry and redelivery
@@ -58,6 +59,7 @@ _OF_A_BURIAL: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
 _OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE)
 _OF_FAILURES: Final = (
     ATTEMPTS,
+    RETRIES,
     CRASHES,
     FIRST_FAILED,
     SUSPECT,

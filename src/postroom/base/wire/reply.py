@@ -31,9 +31,7 @@ def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
     except RecursionError:
         raise WrongReply(f"the result {TOO_DEEP}, or it contains itself") from None
     except (BadBody, TypeError, ValueError, OverflowError) as error:
-        raise WrongReply(
-            f"the result is not JSON ({error}): return ids, or text and numbers"
-        ) from error
+        raise WrongReply(f"the result is not JSON ({error}): return ids, or text and numbers") from error
     check_result(returned, body, max_bytes)
     return body
 

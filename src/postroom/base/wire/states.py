@@ -1,6 +1,6 @@
-"""The states of an event."""
+"""The states of an event, and how it or its cancellation can end."""
 
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 
 
 class EventState(StrEnum):
@@ -30,3 +30,37 @@ class EventState(StrEnum):
     """It is a dead letter."""
     UNKNOWN = "unknown"
     """Nothing is stored about it. It is done, was cancelled, or never existed."""
+
+
+class Outcome(StrEnum):
+    """How an event has ended."""
+
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+    DROPPED = "dropped"
+    """Its worker raised ``Drop``, it expired, or another event replaced it."""
+
+
+class CancelOutcome(Enum):
+    """What a cancellation has achieved. Only ``CANCELLED`` is true."""
+
+    CANCELLED = auto()
+    TOO_LATE = auto()
+    """The event has ended, keeps running or does not exist."""
+    MARKED = auto()
+    """The broker cannot tell whether the event waits. If it does, it will not run."""
+    DEFERRED = auto()
+    """The cancellation takes effect at the commit, or at the next checkpoint of a flow that is executing."""
+    UNCONFIRMED = auto()
+    """The consumer that holds the event does not answer. It may cancel the event later, or run it."""
+
+    def __bool__(self) -> bool:
+        return self is CancelOutcome.CANCELLED
+
+    @property
+    def answer(self) -> bool | None:
+        """What ``cancel_event`` returns for it."""
+        if self in (CancelOutcome.CANCELLED, CancelOutcome.TOO_LATE):
+            return bool(self)
+        return None

@@ -5,6 +5,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from .error_info import ErrorInfo
+
 
 class RecordedStep(Struct, frozen=True, array_like=True, omit_defaults=True):
     """A row of a flow's timeline. This is the stored format, so add new fields at the end, with defaults.
@@ -36,7 +38,7 @@ class StepFailure(Struct, frozen=True, array_like=True):
     """The final failure of a step."""
 
     step: str
-    error: str
+    error: ErrorInfo
     traceback: str
 
 
@@ -50,6 +52,7 @@ class StepReport(Struct, array_like=True):
     ending: str = ""
     timeline: tuple[RecordedStep, ...] = ()
     failed_steps: list[str] = []  # those of the timeline, except large parallel steps of which most items succeeded
+    error_type: str = ""  # of the step's own exception, if the attempt has failed with its StepFailed
 
 
 def base_name(checkpoint: str) -> str:

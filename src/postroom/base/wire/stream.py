@@ -1,5 +1,6 @@
 """Streams, which every broker offers beside its queues: their names, limits and entries, and how they are read."""
 
+from collections.abc import Callable
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -39,6 +40,10 @@ class Entry(Struct, frozen=True):
             return msgspec.json.decode(self.message.body, type=record)
         except msgspec.DecodeError:
             return None
+
+
+PageCallback = Callable[[list[Entry]], object]
+"""Receives consecutive entries of a stream. It must not block."""
 
 
 class StreamChanged(BrokerError):

@@ -2,16 +2,21 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from postroom.base.wire.message import Message
-
-if TYPE_CHECKING:
-    pass
+from postroom.base.wire.states import CancelOutcome
 
 MoveCallback = Callable[[list[Message], float, bool], None]
 """Stores the events that ``Broker.move_out`` passes, and returns when they are durable. The arguments are the
 messages, the seconds until they are due, and whether they are dead letters."""
+
+DeletedCallback = Callable[[list[Message]], bool]
+"""Receives events that were deleted, and returns whether it wants further ones. The list may be empty. It must not
+block."""
+
+
+def ignore_deleted(events: list[Message]) -> bool:
+    return False
 
 
 class Administration(ABC):
@@ -20,14 +25,15 @@ class Administration(ABC):
     ``CANCELLED`` for the consumer that receives it to drop it, and ``purge`` leaves delayed events."""
 
     @abstractmethod
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
+    def cancel(
+        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+    ) -> CancelOutcome:
         """Deletes an event that is delayed, ready or prefetched. With ``running``, also stops a running one.
+        ``on_deleted`` gets the cancelled event if the broker can read it. Raises BrokerError."""
 
-        Returns False if the event keeps running, has already run, or does not exist. Returns None if the broker
-        cannot tell whether the event is in the queue; if it is, it will not run. Also returns None if the consumer
-        that holds the event does not answer; it may still cancel the event later. Raises BrokerError."""
-
-    def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
+    def cancel_many(
+        self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback = ignore_deleted
+    ) -> int:
         """Deletes the delayed and ready events that ``which`` selects in one pass, and returns their number. It may
         leave some or all of them, which the caller then has to ``cancel`` one by one. Raises BrokerError."""
         return 0
@@ -38,7 +44,7 @@ class Administration(ABC):
         loses nor duplicates an event."""
 
     @abstractmethod
-    def purge(self, queue: str) -> int:
+    def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
         """Deletes the ready events, and the delayed ones if the broker knows their queue. Events that consumers hold
         are not affected. Returns how many were deleted."""
 

@@ -2,9 +2,10 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from postroom.base.policy.report import InHand, WorkerReport, complete
+from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.questions import (
     ANSWER_TIMEOUT,
     Answer,
@@ -14,9 +15,6 @@ from postroom.brokers.questions import (
     Question,
     StatusQuestion,
 )
-
-if TYPE_CHECKING:
-    pass
 
 A = TypeVar("A")
 
@@ -56,23 +54,26 @@ class Asking(ABC):
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(StatusQuestion(queue, event_id), InHand)
 
-    def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling = Cancelling.ANY) -> bool | None:
-        """Asks the consumer that holds an event to cancel it. Returns whether it did, or None if no consumer reports
+    def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling = Cancelling.ANY) -> CancelOutcome:
+        """Asks the consumer that holds an event to cancel it. The outcome is ``UNCONFIRMED`` if no consumer reports
         the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
-        return self._first_answer(Cancel(queue, event_id, how), bool)
+        is_cancelled = self._first_answer(Cancel(queue, event_id, how), bool)
+        if is_cancelled is None:
+            return CancelOutcome.UNCONFIRMED
+        return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE
 
-    def _cancel_held(self, queue: str, event_id: str, running: bool, delete: Callable[[], object]) -> bool | None:
-        """Cancels an event that a consumer holds, and returns what ``cancel_in_hand`` does. Stops a started event
-        only with ``running``.
+    def _cancel_held(self, queue: str, event_id: str, running: bool, delete: Callable[[], object]) -> CancelOutcome:
+        """Cancels an event that a consumer holds. Stops a started event only with ``running``.
 
         Calls ``delete`` to remove an unstarted event from the broker. The consumer answers before its acknowledgement
         is stored, so the event would otherwise run if the consumer were lost."""
-        answer = self.cancel_in_hand(queue, event_id, Cancelling.UNSTARTED)
-        if answer:
+        outcome = self.cancel_in_hand(queue, event_id, Cancelling.UNSTARTED)
+        if outcome is CancelOutcome.CANCELLED:
             delete()
-        elif answer is False and running:  # a running event stays in the broker, where it holds its key and its limit
+        elif outcome is CancelOutcome.TOO_LATE and running:
+            # A running event stays in the broker, where it holds its key and its limit.
             return self.cancel_in_hand(queue, event_id, Cancelling.ANY)
-        return answer
+        return outcome
 
     def _first_answer(self, question: Question, kind: type[A]) -> A | None:
         answers: list[A] = []

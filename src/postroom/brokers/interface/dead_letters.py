@@ -3,12 +3,8 @@
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from postroom.base.wire.message import Message
-
-if TYPE_CHECKING:
-    pass
 
 DEAD_SUFFIX = ".dead"
 

@@ -3,18 +3,14 @@
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.errors import BrokerError
 
 from .dead_letters import DeadLetters, SweepAction
-
-if TYPE_CHECKING:
-    pass
 
 MAX_PEEKED = 1000
 """How many ready events ``Broker.browse`` reads on a broker that has to withhold them from consumers meanwhile."""
@@ -40,17 +36,9 @@ class Figures(Struct, frozen=True):
     rate: float | None = None
 
 
-class Found(Struct, frozen=True):
-    """The result of ``Broker.find``. Only a delayed event has ``due``, the seconds until it is due, and ``body``."""
-
-    state: EventState
-    headers: Headers
-    due: float = 0.0
-    body: bytes = b""
-
-
 class Browsed(Struct, frozen=True):
-    """An event that ``Broker.browse`` has read. ``due`` is the seconds until a delayed one is due."""
+    """An event that ``Broker.browse`` or ``Broker.find`` has read. ``due`` is the seconds until a delayed one is
+    due."""
 
     state: EventState
     message: Message
@@ -107,8 +95,9 @@ class Inspection(DeadLetters):
         return {}
 
     @abstractmethod
-    def find(self, queue: str, event_id: str) -> Found | None:
-        """Returns an event's state, or None if it is not here. May be slow on a long queue. Raises BrokerError."""
+    def find(self, queue: str, event_id: str) -> Browsed | None:
+        """Returns an event with its state, or None if it is not here. May be slow on a long queue. Raises
+        BrokerError."""
 
     @abstractmethod
     def peek(self, queue: str, limit: int) -> list[Message]:

@@ -2,13 +2,14 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from postroom.base.wire.stream import Entry, StreamReader
+from postroom.base.system.threads import on_new_loop
+from postroom.base.wire.stream import Entry, PageCallback, StreamReader
 from postroom.brokers.segments import SegmentTables
+from postroom.errors import BrokerError
 
-if TYPE_CHECKING:
-    pass
+READ_TIMEOUT = 5.0  # seconds for each page of a stream
 
 ResultsTable = Callable[[str, Sequence[Any], bool], Any]
 """Runs a statement with ``%s`` placeholders on the table ``results`` (see ``tables/results.py``). If the last
@@ -29,6 +30,28 @@ class Storage(ABC):
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
         """Returns a reader that begins at the offset ``start``, or else with the entries of the last ``age`` seconds.
         If those entries are deleted, it begins with the oldest one."""
+
+    def read_range(self, stream: str, start: int | None, age: float, last: int, take: PageCallback) -> None:
+        """Passes entries to ``take``, from where ``reader`` begins at least up to the offset ``last``, which must
+        be in that range. Raises BrokerError."""
+        import asyncio
+
+        async def read() -> None:
+            reader = self.reader(stream, start, age)
+            try:
+                offset = -1
+                while offset < last:
+                    page = await asyncio.wait_for(reader.read(), READ_TIMEOUT)
+                    offset = page[-1].offset
+                    take(page)
+            except TimeoutError:
+                raise BrokerError(
+                    f"the broker did not deliver the stream {stream!r} within {READ_TIMEOUT:g} s"
+                ) from None
+            finally:
+                await reader.close()
+
+        on_new_loop(read, "postroom-stream")
 
     def history_tables(self) -> SegmentTables | None:
         """Returns the tables for the history of attempts. Without them, the history is kept in a stream."""

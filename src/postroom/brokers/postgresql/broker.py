@@ -7,12 +7,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.stream import Entry, StreamReader
+from postroom.brokers.interface.administration import DeletedCallback, ignore_deleted
 from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
-from postroom.brokers.tables.columns import encoded
+from postroom.brokers.tables.columns import encoded, message
 from postroom.brokers.tables.watch import own
 
 from . import address, claims, faults, liveness, offsets
@@ -24,7 +26,7 @@ from .publish import Publisher
 from .replies import Replies
 from .results import results
 from .schema import DECLARE
-from .statements import ADD_DEAD, DELETE_READY, FIND, HOLDERS, PURGE_DELAYED, REQUEUE, STATEMENTS
+from .statements import ADD_DEAD, DELETE_READY, FIND, HOLDERS, PURGE_DELAYED, PURGE_SOME_DELAYED, REQUEUE, STATEMENTS
 from .streams import Reader, Streams
 from .transactions import Transactions
 
@@ -122,12 +124,20 @@ class PostgreSQLBroker(TableBroker):
 
         return backlog.query(self._server.schema, queues)
 
-    def purge(self, queue: str) -> int:
+    def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
+        deleted, is_listing = 0, on_deleted([])
         with self._apart() as connection:
             # The delayed first: those that become due meanwhile are found among the ready.
-            deleted = connection.change(PURGE_DELAYED, queue)
+            while is_listing and (rows := connection.execute(PURGE_SOME_DELAYED, (queue, PURGE_BATCH_SIZE))):
+                deleted += len(rows)
+                is_listing = on_deleted([message(*row) for row in rows])
+            deleted += connection.change(PURGE_DELAYED, queue)
             with taker(connection) as taking:
-                return deleted + sum(taking.delete(page) for page in taking.pages(queue, PURGE_BATCH_SIZE))
+                for page in taking.pages(queue, PURGE_BATCH_SIZE):
+                    events = taking.messages(page) if is_listing else []
+                    deleted += taking.delete(page)
+                    is_listing = on_deleted(events)
+        return deleted
 
     def purge_dead(self, queue: str) -> int:
         with self._apart() as connection:
@@ -161,25 +171,26 @@ class PostgreSQLBroker(TableBroker):
         with self._use() as connection:
             return connection.change(REQUEUE, *map(list, zip(*rows, strict=True)))
 
-    def _delete_waiting(self, queue: str, event_id: str) -> bool | None:
+    def _delete_waiting(self, queue: str, event_id: str) -> CancelOutcome:
         with self._use() as connection:
             liveness.remove_dead(connection)
             found = connection.execute(FIND, (queue, event_id))
-            if sum(_delete(connection, lane, seq) for *_, lane, seq, holder, _ in found if holder is None):
-                return True
-        return None if found else False
+            if sum(_delete(connection, lane, seq) for *_, lane, seq, holder in found if holder is None):
+                return CancelOutcome.CANCELLED
+        return CancelOutcome.UNCONFIRMED if found else CancelOutcome.TOO_LATE
 
     def _delete_even_if_held(self, queue: str, event_id: str) -> None:
         with self._use() as connection:
-            for *_, lane, seq, _, _ in connection.execute(FIND, (queue, event_id)):
+            for *_, lane, seq, _ in connection.execute(FIND, (queue, event_id)):
                 if lane is not None:
                     connection.change("DELETE FROM postroom.events WHERE lane = $1 AND seq = $2", lane, seq)
 
-    def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> int:
-        deleted = 0
+    def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> list[Message]:
+        deleted = []
         for number, event in events:
             with self._use() as connection:
-                deleted += _delete(connection, None if delayed else lane_of(queue, event.headers), number)
+                if _delete(connection, None if delayed else lane_of(queue, event.headers), number):
+                    deleted.append(event)
         return deleted
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:

@@ -117,7 +117,8 @@ class PostgreSQLSegments:
         statement = "SELECT id, queue, last FROM postroom.history WHERE last >= $1::float8 AND first <= $2::float8"
         if key is None:
             return self._run((statement, (since, until)))
-        having = "SELECT segment FROM postroom.history_keys WHERE bucket = $3 AND position($4::bytea IN hashes) > 0"
+        having = """SELECT segment FROM postroom.history_keys WHERE bucket = $3 AND position($4::bytea IN hashes) > 0
+            AND segment >= (SELECT min(id + 0) FROM postroom.history WHERE last >= $1::float8)"""
         return self._run((f"{statement} AND id = ANY(ARRAY({having}))", (since, until, bucket_of(key), key)))
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:

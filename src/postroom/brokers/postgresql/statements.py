@@ -176,16 +176,15 @@ HOLDERS: Final = f"{_OF_ONE} SELECT holder {_IN_HAND}"
 """Selects the sessions that hold the event with the id $2."""
 FIND: Final = f"""
 {_OF_ONE}
-SELECT 'in hand', NULL::float8, headers, e.lane, e.seq, holder, NULL::bytea {_IN_HAND}
+SELECT 'in hand', NULL::float8, e.id, body, headers, published, e.lane, e.seq, holder {_IN_HAND}
 UNION ALL
-SELECT 'ready', NULL, headers, lane, seq, NULL, NULL FROM {_ready("AND e.id = $2 OFFSET 0", "")} e
+SELECT 'ready', NULL, {_MESSAGE}, lane, seq, NULL FROM {_ready("AND e.id = $2 OFFSET 0", "")} e
 UNION ALL
-SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, headers, NULL, e.seq, NULL, body
+SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, {_MESSAGE}, NULL, e.seq, NULL
 FROM positions, LATERAL (
     SELECT * FROM postroom.delayed d WHERE d.lane = positions.lane AND d.id = $2 OFFSET 0) e
 """  # noqa: S608
-"""Like ``Statements.find``, without dead letters. It adds the lane (NULL if delayed), the number and the holder,
-before the body."""
+"""Like ``Statements.find``, without dead letters. It adds the lane (NULL if delayed), the number and the holder."""
 
 STATEMENTS: Final = Statements(
     queues=_QUEUES,
@@ -220,7 +219,7 @@ SELECT {_MESSAGE} FROM (
 {FIND}
 UNION ALL
 SELECT * FROM (
-    SELECT 'dead', NULL::float8, headers, NULL, seq, NULL::bigint, NULL::bytea FROM postroom.dead
+    SELECT 'dead', NULL::float8, {_MESSAGE}, NULL, seq, NULL::bigint FROM postroom.dead
     WHERE queue = $1 AND id = $2 ORDER BY seq DESC LIMIT 1) dead
 """,  # noqa: S608
     last_ready=f"""
@@ -277,7 +276,11 @@ ADD_DEAD: Final = """
 INSERT INTO postroom.dead (queue, published, id, headers, body)
 SELECT $1, * FROM unnest($2::float8[], $3::text[], $4::text[], $5::bytea[])
 """
-PURGE_DELAYED: Final = f"DELETE FROM postroom.delayed WHERE lane IN (SELECT lane FROM {_LANES})"  # noqa: S608
+_ITS_DELAYED: Final = f"FROM postroom.delayed WHERE lane IN (SELECT lane FROM {_LANES})"  # noqa: S608
+PURGE_DELAYED: Final = f"DELETE {_ITS_DELAYED}"
+PURGE_SOME_DELAYED: Final = f"""
+DELETE FROM postroom.delayed WHERE seq = ANY (ARRAY(SELECT seq {_ITS_DELAYED} LIMIT $2)) RETURNING {_MESSAGE}
+"""  # noqa: S608
 
 # $1 lane, $2 number
 DELETE_READY: Final = """

@@ -135,13 +135,14 @@ class Transactions:
         self._publisher.declare(queue)
         return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
 
-    def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
+    def cancel(
+        self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool
+    ) -> int | None:
         if not self._if_here(place, execute, queue, _MAY_CANCEL, [self._server.schema]):
-            return False
+            return None
         how = Cancelling.ANY if running else Cancelling.UNSTARTED
         wanted = " ".join(lanes(queue)), event_id
-        execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
-        return True
+        return execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
 
     def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
         return self._if_here(place, execute, None, _SAME, [])

@@ -6,18 +6,18 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
-from postroom.base.system.threads import on_new_loop
 from postroom.base.url import masked
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.base.wire.states import EventState
-from postroom.base.wire.stream import CANCELLED, Entry, StreamReader
+from postroom.base.wire.states import CancelOutcome, EventState
+from postroom.base.wire.stream import CANCELLED, Entry, PageCallback, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.administration import MoveCallback
+from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Figures, Found, MissingQueue
+from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import AnswerCallback, Cancelling, Question
 from postroom.brokers.session import Listener, Session
 from postroom.errors import BrokerError, PublishError
@@ -30,12 +30,14 @@ from . import (
     delayed_events,
     delays,
     notices,
+    readers,
     ready_events,
     streams,
     topology,
 )
 from .amqp.connection import Connection
 from .connecting import CannotConnect, NodeCheck, connect
+from .control_thread import ControlThread
 from .publisher import Publisher
 from .requests import Requests
 from .rotation import CarefulReader
@@ -91,8 +93,10 @@ class RabbitMQBroker(Broker):
             "postroom-publisher", lambda loop: Sender(loop, lambda: self._connect("publisher"))
         )
         self._requests = Requests(lambda: self._connect("requests"))
+        self._control = ControlThread(self._connect)
         self._reader = CarefulReader(
-            self._connect, lambda name: self._ask_management(lambda management: management.has_delivery_limit(name))
+            self._control.connection,
+            lambda name: self._ask_management(lambda management: management.has_delivery_limit(name)),
         )
         self._declared: set[str] = set()
         """The names whose declarations have been verified."""
@@ -123,10 +127,11 @@ class RabbitMQBroker(Broker):
         return RabbitMQSession(loop, listener, name, self._connect)
 
     def newest(self, stream: str) -> Entry:
-        return control.run(
-            lambda: self._connect("control", streams.has_replica(stream)),
-            lambda connection: streams.newest(connection, stream),
-        )
+        return self._request(streams.newest, stream, check_node=streams.has_replica(stream))
+
+    def read_range(self, stream: str, start: int | None, age: float, last: int, take: PageCallback) -> None:
+        position = streams.moment(age) if start is None else start
+        self._request(streams.read_range, stream, position, last, take, check_node=streams.has_replica(stream))
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
         return streams.RabbitMQStreamReader(stream, streams.moment(age) if start is None else start, self._connect)
@@ -172,48 +177,54 @@ class RabbitMQBroker(Broker):
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         return self._request(delayed_events.delayed, self._reader, queue)[:limit]
 
-    def find(self, queue: str, event_id: str) -> Found | None:
-        """Returns an event's state if it is delayed or a dead letter, else None. Ready events are not searched."""
+    def find(self, queue: str, event_id: str) -> Browsed | None:
+        """Returns an event if it is delayed or a dead letter, else None. Ready events are not searched."""
         delayed = self._request(delayed_events.delayed, self._reader, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
-            return Found(EventState.DELAYED, event.headers, seconds, event.body)
-        figures = self.all_figures([queue])[queue]
-        letter = self.dead_letter(queue, event_id) if isinstance(figures, Figures) and figures.dead else None
-        return None if letter is None else Found(EventState.DEAD, letter.headers)
+            return Browsed(EventState.DELAYED, event, seconds)
+        has_letters = self._request(readers.count, topology.dead(queue))
+        letter = self.dead_letter(queue, event_id) if has_letters else None
+        return None if letter is None else Browsed(EventState.DEAD, letter)
 
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Deletes a delayed event, or asks the consumers to cancel it, and returns whether that worked. If no
-        consumer has the event, records its id so that they delete it on arrival, and returns None.
+    def cancel(
+        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+    ) -> CancelOutcome:
+        """Deletes a delayed event, or asks the consumers to cancel it. If no consumer has the event, records its id
+        so that they delete it on arrival.
 
-        With ``running``, it also stops a running event. Needs read permission on the delay queues and write
-        permission on ``postroom.control``."""
-        if self._request(delayed_events.cancel_delayed, self._reader, queue, event_id):
-            return True
+        Needs read permission on the delay queues and write permission on ``postroom.control``."""
+        is_wanted = _reporting(lambda event: event.id == event_id, on_deleted)
+        if self._request(partial(delayed_events.delete_delayed, only_one=True), self._reader, queue, is_wanted):
+            return CancelOutcome.CANCELLED
         try:
-            answer = self.cancel_in_hand(queue, event_id, Cancelling.ANY if running else Cancelling.UNSTARTED)
+            outcome = self.cancel_in_hand(queue, event_id, Cancelling.ANY if running else Cancelling.UNSTARTED)
         except MissingQueue:
-            return False
-        if answer is None:
-            message = cancelled.entry(cancelled.CancelledEvent(queue, event_id))
-            try:
-                self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
-            except PublishError as error:
-                raise BrokerError(f"{queue} {event_id} is not cancelled, and may run: {error}") from error
-            self._request(notices.publish_cancelled, queue, event_id)
-        return answer
+            return CancelOutcome.TOO_LATE
+        if outcome is not CancelOutcome.UNCONFIRMED:
+            return outcome
+        message = cancelled.entry(cancelled.CancelledEvent(queue, event_id))
+        try:
+            self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
+        except PublishError as error:
+            raise BrokerError(f"{queue} {event_id} is not cancelled, and may run: {error}") from error
+        self._request(notices.publish_cancelled, queue, event_id)
+        return CancelOutcome.MARKED
 
-    def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
+    def cancel_many(
+        self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback = ignore_deleted
+    ) -> int:
         """Deletes the events that ``which`` selects among the delayed ones and the ready ones that ``browse`` shows,
         and returns their number. Unlike ``cancel``, it knows that they have not run meanwhile."""
+        which = _reporting(which, on_deleted)
         delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if self.delayed() else 0
         return delayed + self._request(ready_events.delete_ready, self._reader, queue, which)
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         return self._request(delayed_events.make_due, self._reader, queue, which)
 
-    def purge(self, queue: str) -> int:
-        return self._request(control.purge, queue)
+    def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
+        return self._request(control.purge, queue, on_deleted)
 
     def purge_dead(self, queue: str) -> int:
         return self._request(dead_letters.purge, queue)
@@ -227,7 +238,7 @@ class RabbitMQBroker(Broker):
         return self._request(dead_letters.sweep, self._reader, queue, judge)
 
     def risk_of_sweeping(self, queue: str) -> str | None:
-        return on_new_loop(lambda: self._reader.risk(topology.dead(queue), topology.EXCHANGE), "postroom-control")
+        return self._control.run(lambda: self._reader.risk(topology.dead(queue), topology.EXCHANGE))
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
         self._request(control.move_out, self._connect, self._reader, queue, receive)
@@ -265,6 +276,7 @@ class RabbitMQBroker(Broker):
     def close(self) -> None:
         self._publisher.close()
         self._requests.close()
+        self._control.close()
 
     def _ask_management(self, ask: "Callable[[Management], T]") -> T | None:
         """Returns the result of calling ``ask`` with the management API, or None if the API is not configured or
@@ -284,8 +296,16 @@ class RabbitMQBroker(Broker):
             _management_log.info("RabbitMQ's management API at %s answers again", self._management.url)
         return answer
 
-    def _request(self, work: Callable[[Connection, *Ts], Awaitable[T]], *arguments: *Ts) -> T:
-        return control.run(lambda: self._connect("control"), lambda connection: work(connection, *arguments))
+    def _request(
+        self, work: Callable[[Connection, *Ts], Awaitable[T]], *arguments: *Ts, check_node: NodeCheck | None = None
+    ) -> T:
+        """Returns the result of ``work``, which gets a connection of its own and the ``arguments``."""
+
+        async def with_connection() -> T:
+            async with self._control.connection(check_node) as connection:
+                return await work(connection, *arguments)
+
+        return self._control.run(with_connection)
 
     async def _connect(self, role: str, check_node: NodeCheck | None = None) -> Connection:
         for password in address.passwords(self._url, self._secrets):
@@ -299,3 +319,15 @@ class RabbitMQBroker(Broker):
                 connection.adopted = self._adopted
                 return connection
         raise refusal
+
+
+def _reporting(which: Callable[[Message], bool], on_deleted: DeletedCallback) -> Callable[[Message], bool]:
+    """Returns ``which`` for a pass that deletes the selected events, and makes it pass them to ``on_deleted``."""
+
+    def select(event: Message) -> bool:
+        is_selected = which(event)
+        if is_selected:
+            on_deleted([event])
+        return is_selected
+
+    return select

@@ -270,8 +270,8 @@ async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
 
 
 async def lock(connection: Connection, queue: str, timeout: float | None = None) -> bool:
-    """Takes an advisory lock on the queue until this connection ends. The lock is an exclusive queue, and it holds
-    up only the programs that ask for it too.
+    """Takes an advisory lock on the queue until this connection ends or is reset. The lock is an exclusive queue, and
+    it holds up only the programs that ask for it too.
 
     Returns False if this account may not declare that queue, or if the virtual host has no room for it. Readers then
     still take turns: see ``readers``. Raises QueueLocked if the lock is not free in time."""
@@ -281,6 +281,7 @@ async def lock(connection: Connection, queue: str, timeout: float | None = None)
         channel = await connection.channel()
         try:
             await channel.call("queue_declare", queue=topology.lock_queue(queue), exclusive=True, auto_delete=True)
+            connection.locks.add(topology.lock_queue(queue))
             if waited:
                 await asyncio.sleep(LOCK_RETRY_INTERVAL)  # until RabbitMQ has requeued the other program's events
             return True

@@ -1,17 +1,16 @@
-"""Administrative operations on queues. Each runs on a temporary connection."""
+"""Administrative operations on queues."""
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from postroom.base.system.threads import on_new_loop
 from postroom.base.wire.reserved_names import records_starts
-from postroom.brokers.interface.administration import MoveCallback
+from postroom.brokers.interface.administration import DeletedCallback, MoveCallback
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
@@ -27,20 +26,8 @@ from .rotation import CarefulReader
 if TYPE_CHECKING:
     from .management import Sample
 
-T = TypeVar("T")
-
 MAX_CONCURRENT_COUNTS: Final = 16
 """How many queues are counted concurrently on one connection."""
-
-
-def run(connect: Callable[[], Awaitable[Connection]], work: Callable[[Connection], Awaitable[T]]) -> T:
-    """Runs ``work`` on a new connection and event loop, and returns its result. Raises BrokerError."""
-
-    async def connected() -> T:
-        async with await connect() as connection:
-            return await work(connection)
-
-    return on_new_loop(connected, "postroom-control")
 
 
 async def declare(connection: Connection, queue: str, keys: bool, declared: set[str]) -> None:
@@ -148,12 +135,26 @@ async def targets(connection: Connection, queue: str) -> dict[str, tuple[int, in
     return found
 
 
-async def purge(connection: Connection, queue: str) -> int:
+async def purge(connection: Connection, queue: str, on_deleted: DeletedCallback) -> int:
     """Deletes the ready events of the queue, its shards and its urgent queues, and returns their number. Delayed
-    events stay. Raises MissingQueue."""
-    names = await targets(connection, queue)
-    async with await connection.channel() as channel:
-        return sum([(await channel.call("queue_purge", queue=name)).message_count for name in names])
+    events stay. It reads them for as long as ``on_deleted`` wants them. Raises MissingQueue."""
+    deleted, is_listing = 0, on_deleted([])
+
+    async def drop(page: list[Seen]) -> list[SweepAction]:
+        nonlocal deleted, is_listing
+        if not is_listing:
+            return []
+        deleted += len(page)
+        is_listing = on_deleted([event.message for event in page])
+        return [SweepAction.DROP] * len(page)
+
+    for name, (_, consumers) in (await targets(connection, queue)).items():
+        is_readable = not consumers or name in (queue, topology.urgent(queue))  # A shard has one active consumer.
+        if is_listing and is_readable:
+            await visit(connection, name, drop, has_workers=True)
+        async with await connection.channel() as channel:
+            deleted += (await channel.call("queue_purge", queue=name)).message_count
+    return deleted
 
 
 async def move_out(

@@ -32,11 +32,6 @@ async def delayed(
     return sorted(found.values(), key=lambda one: one[0])
 
 
-async def cancel_delayed(connection: Connection, reader: CarefulReader, queue: str, event_id: str) -> bool:
-    """Deletes this event if it is delayed, and returns whether it was."""
-    return await delete_delayed(connection, reader, queue, lambda event: event.id == event_id, only_one=True) > 0
-
-
 async def delete_delayed(
     connection: Connection,
     reader: CarefulReader,

@@ -12,11 +12,12 @@ from postroom.base.finding import Finding
 from postroom.base.formatting import counted, first_line
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
+from postroom.base.system.threads import on_new_loop
 from postroom.base.url import is_loopback
 from postroom.brokers.finding import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
 
-from . import address, adopted, control, delays, policies, probes, topology
+from . import address, adopted, delays, policies, probes, topology
 from .amqp.connection import Connection
 from .browse import Browser
 from .connecting import CannotConnect, reach
@@ -38,7 +39,7 @@ def hosts(broker: address.Address) -> Iterator[Finding]:
         about = f"host {host}:{port}"
         started = time.monotonic()
         try:
-            server = control.run(partial(reach, host, port, broker), _version)
+            server = on_new_loop(partial(_version, host, port, broker), "postroom-control")
         except (BrokerError, SettingsError) as error:
             level = Finding.problem if len(broker.hosts) == 1 else Finding.warning
             yield level(about, f"no RabbitMQ answers: {error}", "is it running, and are host, port and scheme right?")
@@ -50,8 +51,9 @@ def hosts(broker: address.Address) -> Iterator[Finding]:
             yield Finding.ok(about, f"RabbitMQ {server} answers in {took:.0f} ms")
 
 
-async def _version(connection: Connection) -> str:
-    return connection.version
+async def _version(host: str, port: int, broker: address.Address) -> str:
+    async with await reach(host, port, broker) as connection:
+        return connection.version
 
 
 def adopted_queues(

@@ -1,25 +1,31 @@
-"""The thread whose event loop runs a process's ``Sender``."""
+"""The thread whose event loop runs a process's ``Sender`` or its ``ConnectionPool``."""
 
 import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import Lock, new_lock, serve
 
-from .sender import Sender
-
 EXIT_TIMEOUT: Final = 1.0
 
 
-class IOThread:
-    """Runs the sender that ``make`` creates, until ``stop``. Raises RuntimeError if no thread can be started."""
+class Service(Protocol):
+    async def run(self) -> None: ...
+    async def close(self) -> None: ...
 
-    sender: Sender
 
-    def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], Sender]) -> None:
+S = TypeVar("S", bound=Service)
+
+
+class IOThread(Generic[S]):
+    """Runs the service that ``make`` creates, until ``stop``. Raises RuntimeError if no thread can be started."""
+
+    service: S
+
+    def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], S]) -> None:
         self._make = make
         self._process = os.getpid()
         self._alive = new_lock()  # taken as long as the thread runs
@@ -37,7 +43,7 @@ class IOThread:
         return self._alive.locked() and self._process == os.getpid()
 
     def stop(self) -> None:
-        """Cancels the sender, which disconnects, and waits up to a second for the thread to end."""
+        """Cancels the service, which disconnects, and waits up to a second for the thread to end."""
         if self.alive:
             with suppress(RuntimeError):  # it has just ended
                 self._loop.call_soon_threadsafe(self._task.cancel)
@@ -51,7 +57,7 @@ class IOThread:
             # The loop is created here, because under gevent it belongs to the thread that creates it.
             with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
                 self._loop = runner.get_loop()
-                self.sender = self._make(self._loop)
+                self.service = self._make(self._loop)
                 runner.run(self._until_cancelled(started))
         finally:
             _running.discard(self)
@@ -60,14 +66,14 @@ class IOThread:
                 started.release()
 
     async def _until_cancelled(self, started: Lock) -> None:
-        self._task = asyncio.ensure_future(self.sender.run())
+        self._task = asyncio.ensure_future(self.service.run())
         started.release()
         try:
             await self._task
         finally:
-            await self.sender.close()
+            await self.service.close()
 
 
-_running: set[IOThread] = set()
+_running: set[IOThread[Any]] = set()
 """Keeps the parent's threads referenced in a forked child. Otherwise garbage collection would close their loops and
 remove the sockets from the epoll set shared with the parent, whose loop would never wake again."""

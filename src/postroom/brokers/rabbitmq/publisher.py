@@ -26,7 +26,7 @@ class Publisher:
     def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], Sender]) -> None:
         self._name = name
         self._make = make
-        self._io: IOThread | None = None  # used only by the service thread, which signals do not interrupt
+        self._io: IOThread[Sender] | None = None  # used only by the service thread, which signals do not interrupt
         self._thread = ServiceThread("postroom-writer", self._take, self._disconnect)
 
     def publish(self, queue: str, given: Sequence[Message], delay: float, timeout: float) -> None:
@@ -96,7 +96,7 @@ class Publisher:
             if new:
                 if self._io is None or not self._io.alive:
                     self._io = IOThread(self._name, self._make)
-                self._io.sender.submit(new)
+                self._io.service.submit(new)
         except RuntimeError as error:  # no thread can be started
             for call in new:
                 Part(call, call.items).fail(f"{error}; connect to RabbitMQ before the program ends")

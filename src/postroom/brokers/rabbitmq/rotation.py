@@ -7,8 +7,8 @@ confirmed copy. After a whole pass, the queue has the same events in the same or
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final
 
 from postroom.base.wire import headers as h
@@ -46,7 +46,7 @@ class CarefulReader:
 
     def __init__(
         self,
-        connect: Callable[[str], Awaitable[Connection]],
+        connect: Callable[[], AbstractAsyncContextManager[Connection]],
         has_limit: Callable[[str], bool | None] = lambda _: None,
     ) -> None:
         self._connect = connect
@@ -96,7 +96,7 @@ class CarefulReader:
         """Returns why no copies can be published to the queue (an alarm or a missing permission), or None. It tries a
         publish in a transaction that is rolled back, on a separate connection, because an alarm blocks the
         connection."""
-        async with await self._connect("control") as connection:
+        async with self._connect() as connection:
             channel = await connection.channel()
             await channel.call("tx_select")
             channel.publish(exchange, queue, b"null")

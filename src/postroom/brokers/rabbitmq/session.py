@@ -10,10 +10,12 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.policy.verdict import cancelled_unseen
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.reserved_names import records_starts
 from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.questions import Cancel, Cancelling
 from postroom.brokers.session import Delivery, InHandLimit, Listener, Session
@@ -223,10 +225,18 @@ class RabbitMQSession(Session):
         return self._starts[queue]
 
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
-        """Deletes the events that were cancelled, and returns the others."""
-        gone = [each for each in deliveries if self._cancelled.includes(each.queue, each.message)]
-        for delivery in gone:
-            log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, delivery.message.id)
+        """Deletes the events that were cancelled, and returns the others. A flow's step and a task of Celery are
+        returned as events that have ended, because only their contents say who waits for them."""
+        gone = []
+        for delivery in deliveries:
+            message = delivery.message
+            if not self._cancelled.includes(delivery.queue, message) or h.BURYING in message.headers:
+                continue
+            log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, message.id)
+            if h.STEP in message.headers or records_starts(delivery.queue):
+                message.headers = cancelled_unseen(message.headers, time.time())
+            else:
+                gone.append(delivery)
         self.ack(gone)
         return [each for each in deliveries if each not in gone] if gone else deliveries
 

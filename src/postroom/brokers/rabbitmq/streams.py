@@ -15,19 +15,20 @@ from datetime import UTC, datetime
 from typing import Final
 
 from postroom.base.wire.message import new_id
-from postroom.base.wire.stream import Entry, StreamChanged
+from postroom.base.wire.stream import Entry, PageCallback, StreamChanged
 from postroom.errors import BrokerError, SettingsError
 
 from . import messages, topology
 from .amqp import frames
 from .amqp.connection import Connection, NotFound
 from .amqp.frames import Delivered
-from .browse import OFFSET, Browser
+from .browse import OFFSET, Browser, Start
 from .connecting import Connect, NodeCheck, backoffs, log
 
 PREFETCH: Final = 5000
 DELIVERY_TIMEOUT: Final = 5.0  # seconds in which an entry that exists is delivered
 EMPTY_TIMEOUT: Final = 0.5  # seconds without a delivery after which a stream counts as empty
+REST_OF_CHUNK_TIMEOUT: Final = 0.02
 
 
 def has_replica(stream: str) -> NodeCheck:
@@ -60,6 +61,21 @@ async def last(connection: Connection, stream: str) -> Entry:
         raise BrokerError(f"RabbitMQ does not hand out the stream {stream!r}: it may have no leader")
     await browser.channel.close()
     return _entry(taken[0])
+
+
+async def read_range(connection: Connection, stream: str, start: Start, last: int, take: PageCallback) -> None:
+    """Passes the entries from ``start`` to ``take``, until the chunk with the offset ``last`` has ended."""
+    browser = await Browser.on(connection, stream, PREFETCH, start)
+    offset = -1
+    while offset < last:
+        page = await browser.page(timeout=DELIVERY_TIMEOUT)
+        if not page:
+            raise BrokerError(f"the broker did not deliver the stream {stream!r} within {DELIVERY_TIMEOUT:g} s")
+        read = entries(browser, page)
+        offset = read[-1].offset
+        take(read)
+    if page := await browser.page(timeout=REST_OF_CHUNK_TIMEOUT):
+        take(entries(browser, page))
 
 
 class RabbitMQStreamReader:

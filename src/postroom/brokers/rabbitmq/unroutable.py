@@ -7,8 +7,8 @@ events of all queues. ``free_stuck`` repairs that, once for each virtual host.
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -58,7 +58,9 @@ async def recover(
                 waiting = await delays.count_unroutable(connection)
                 if waiting and (waiting, mine) != done:
                     async with await connect("unroutable events") as other:
-                        await visit_unroutable(other, CarefulReader(connect), partial(_requeue_own, mine))
+                        await visit_unroutable(
+                            other, CarefulReader(partial(_temporary, connect)), partial(_requeue_own, mine)
+                        )
                     done = await delays.count_unroutable(connection), mine
         except FAILURES as error:
             log.warning("delayed events whose queue exists again are not in it yet: %s; trying again", error)
@@ -151,3 +153,9 @@ async def _free(connection: Connection) -> None:
     await declare_all(connection, [delays.FREED])
     if missing:
         log.warning("delayed events of queues that do not exist stopped others, and wait apart: %s", sorted(missing))
+
+
+@asynccontextmanager
+async def _temporary(connect: Connect) -> AsyncIterator[Connection]:
+    async with await connect("control") as connection:
+        yield connection

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from postroom.base.wire.headers import key, urgent
 from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.stream import Entry, StreamReader
+from postroom.brokers.interface.administration import DeletedCallback, ignore_deleted
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
 from postroom.brokers.segments import SegmentTables
@@ -128,14 +130,14 @@ class SQLiteBroker(TableBroker):
         with self._writing() as connection:
             declare(connection, queue)
 
-    def purge(self, queue: str) -> int:
+    def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
         self._release_dead_sessions()
         # READY comes last, to catch the events that become ready meanwhile.
         states = (DELAYED, BLOCKED, READY)
-        return sum(self._delete(queue, "events", f"state = {state} AND") for state in states)
+        return sum(self._delete(queue, "events", f"state = {state} AND", on_deleted) for state in states)
 
     def purge_dead(self, queue: str) -> int:
-        return self._delete(queue, "dead", "")
+        return self._delete(queue, "dead", "", ignore_deleted)
 
     def set_paused(self, queue: str, paused: bool) -> None:
         with self._writing() as connection:
@@ -172,20 +174,23 @@ class SQLiteBroker(TableBroker):
             numbers = [(number,) for number, _ in letters]
             return connection.executemany("DELETE FROM dead WHERE seq = ?", numbers).rowcount
 
-    def _delete_waiting(self, queue: str, event_id: str) -> bool | None:
+    def _delete_waiting(self, queue: str, event_id: str) -> CancelOutcome:
         self._release_dead_sessions()
         with self._writing() as connection:
             for statement in (DELETE_DELAYED, DELETE_WAITING):
                 if connection.execute(statement, (queue, event_id)).rowcount:
-                    return True
-        return None if self._rows(HOLDERS, queue, event_id) else False
+                    return CancelOutcome.CANCELLED
+        return CancelOutcome.UNCONFIRMED if self._rows(HOLDERS, queue, event_id) else CancelOutcome.TOO_LATE
 
     def _delete_even_if_held(self, queue: str, event_id: str) -> None:
         with self._writing() as connection:
             connection.execute(DELETE_NOT_DELAYED, (queue, event_id))
 
-    def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> int:
-        return self._change(DELETE_UNHELD, events)
+    def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> list[Message]:
+        with self._writing() as connection:
+            return [
+                event for number, event in events if connection.execute(DELETE_UNHELD, (number, event.id)).rowcount
+            ]
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         self._release_dead_sessions()
@@ -216,19 +221,21 @@ class SQLiteBroker(TableBroker):
                     liveness.remove(connection, session.id, returns=1)
                     liveness.delete_files(self.path, session)
 
-    def _delete(self, queue: str, table: str, which: str) -> int:
+    def _delete(self, queue: str, table: str, which: str, on_deleted: DeletedCallback) -> int:
         """Deletes the queue's current rows from ``table`` in batches, and returns their number. ``which`` is empty,
         or a further SQL condition that ends with ``AND``."""
         ((last,),) = self._rows(f"SELECT max(seq) FROM {table}")  # noqa: S608
-        page = f"""
-DELETE FROM {table} WHERE seq IN (
+        page = f"""{table} WHERE seq IN (
     SELECT seq FROM {table} WHERE {which} queue = (SELECT id FROM queues WHERE name = ?) AND seq <= ?
     LIMIT {PURGE_BATCH_SIZE})
 """  # noqa: S608
-        deleted = 0
+        select = f"SELECT id, body, headers, published FROM {page}"  # noqa: S608
+        deleted, is_listing = 0, on_deleted([])
         while True:
             with self._writing() as connection:
-                gone = connection.execute(page, (queue, last)).rowcount
+                rows = connection.execute(select, (queue, last)).fetchall() if is_listing else []
+                gone = connection.execute(f"DELETE FROM {page}", (queue, last)).rowcount  # noqa: S608
+            is_listing = on_deleted([message(*row) for row in rows])
             deleted += gone
             if gone < PURGE_BATCH_SIZE:
                 return deleted

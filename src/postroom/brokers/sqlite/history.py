@@ -78,7 +78,8 @@ class SQLiteSegments:
         if key is None:
             return self._rows("SELECT id, queue, last FROM history WHERE +last >= ? AND first <= ?", since, until)
         statement = """SELECT id, queue, last FROM history_keys CROSS JOIN history ON id = segment
-            WHERE bucket = ? AND instr(hashes, ?) AND last >= ? AND first <= ?"""
+            WHERE bucket = ?1 AND segment >= (SELECT min(+id) FROM history WHERE last >= ?3)
+            AND instr(hashes, ?2) AND last >= ?3 AND first <= ?4"""
         return self._rows(statement, bucket_of(key), key, since, until)
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:

@@ -32,6 +32,13 @@ def _next(state: int, index: str) -> str:
         WHERE state = {state} AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608
 
 
+def _numbers_of_id(*states: int) -> str:
+    """Returns SQL for the numbers of the queue's events with the id ``?2``. It asks for each state by itself, so
+    that the partial indexes spare it the events of other queues."""
+    select = f"SELECT seq FROM events WHERE queue = {_QUEUE} AND id = ?2 AND state = "  # noqa: S608
+    return " UNION ALL ".join(f"{select}{state}" for state in states)
+
+
 def _count(state: int, more: str = "") -> str:
     return f"(SELECT count(*) FROM events WHERE state = {state} AND queue = wanted.id {more})"  # noqa: S608
 
@@ -87,11 +94,10 @@ SELECT {_MESSAGE} FROM (
 SELECT * FROM (
     SELECT CASE WHEN state = {DELAYED} AND due > {_NOW} THEN 'delayed'
                 WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
-           due - {_NOW}, headers, CASE WHEN state = {DELAYED} THEN body END
-    FROM events WHERE queue = {_QUEUE} AND id = ?2 LIMIT 1)
+           due - {_NOW}, {_MESSAGE}
+    FROM events WHERE seq = ({_numbers_of_id(IN_HAND, DELAYED, READY, BLOCKED)} LIMIT 1))
 UNION ALL SELECT * FROM (
-    SELECT 'dead', NULL, headers, NULL FROM dead WHERE queue = {_QUEUE} AND id = ?2
-    ORDER BY seq DESC LIMIT 1)
+    SELECT 'dead', NULL, {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND id = ?2 ORDER BY seq DESC LIMIT 1)
 """,  # noqa: S608
     last_ready="SELECT max(seq) FROM events WHERE ?1 IS NOT NULL",
     next_ready=f"""
@@ -124,9 +130,9 @@ SELECT seq, {_MESSAGE} FROM events
 WHERE state IN ({READY}, {BLOCKED}) AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4
 """  # noqa: S608
 # Most cancelled events are delayed, and an index finds those without a scan.
-DELETE_DELAYED: Final = f"DELETE FROM events WHERE state = {DELAYED} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
-DELETE_WAITING: Final = f"DELETE FROM events WHERE state != {IN_HAND} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
-DELETE_NOT_DELAYED: Final = f"DELETE FROM events WHERE state != {DELAYED} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
+DELETE_DELAYED: Final = f"DELETE FROM events WHERE seq IN ({_numbers_of_id(DELAYED)})"  # noqa: S608
+DELETE_WAITING: Final = f"DELETE FROM events WHERE seq IN ({_numbers_of_id(READY, BLOCKED)})"  # noqa: S608
+DELETE_NOT_DELAYED: Final = f"DELETE FROM events WHERE seq IN ({_numbers_of_id(READY, BLOCKED, IN_HAND)})"  # noqa: S608
 DELETE_UNHELD: Final = f"DELETE FROM events WHERE seq = ? AND id = ? AND state != {IN_HAND}"  # noqa: S608
 HOLDERS: Final = f"""
 SELECT socket FROM events JOIN holds ON holds.id = events.holder

@@ -3,7 +3,7 @@
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -13,11 +13,11 @@ from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.wire.headers import revived
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.administration import MoveCallback
+from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Browsed, Figures, Found
+from postroom.brokers.interface.inspection import Browsed, Figures
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 
@@ -56,8 +56,8 @@ class Statements(Struct, frozen=True, kw_only=True):
     dead_letter: str
     """(queue, event id) The message of the latest dead letter with this id."""
     find: str
-    """(queue, event id) For each event with this id: its ``EventState``, the seconds until it is due or NULL, and its
-    headers. The last column has the body of a delayed event. A dead letter comes last."""
+    """(queue, event id) For each event with this id: its ``EventState``, the seconds until it is due or NULL, and
+    its message. A dead letter comes last."""
     last_ready: str
     """(queue) The highest number of an event that is ready or in hand."""
     next_ready: str
@@ -101,16 +101,16 @@ class TableBroker(Broker):
         """Requeues dead letters, each given by its number and new headers. Returns how many still existed."""
 
     @abstractmethod
-    def _delete_waiting(self, queue: str, event_id: str) -> bool | None:
-        """Deletes an event unless a consumer holds it. Returns whether it existed, or None if a consumer holds it."""
+    def _delete_waiting(self, queue: str, event_id: str) -> CancelOutcome:
+        """Deletes an event unless a consumer holds it, in which case the outcome is ``UNCONFIRMED``."""
 
     @abstractmethod
     def _delete_even_if_held(self, queue: str, event_id: str) -> None:
         """Deletes an event that is ready or that a consumer holds."""
 
     @abstractmethod
-    def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> int:
-        """Deletes those of these delayed or ready events that no consumer holds, and returns their number."""
+    def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> list[Message]:
+        """Deletes those of these delayed or ready events that no consumer holds, and returns them."""
 
     @abstractmethod
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
@@ -202,35 +202,44 @@ class TableBroker(Broker):
         rows = self._rows(self.statements.dead_letter, queue, event_id)
         return message(*rows[0]) if rows else None
 
-    def find(self, queue: str, event_id: str) -> Found | None:
-        """Returns an event's state. If several events have the id, prefers one that is not dead."""
-        for state, due, headers, *_, body in self._rows(self.statements.find, queue, event_id):
-            event = message(event_id, body if state == "delayed" else b"", headers, 0.0)
-            return Found(EventState(state), event.headers, max(0.0, due or 0.0), event.body)
+    def find(self, queue: str, event_id: str) -> Browsed | None:
+        """Returns an event with its state. If several events have the id, prefers one that is not dead."""
+        for row in self._rows(self.statements.find, queue, event_id):
+            state, due, *columns = row[:6]
+            return Browsed(EventState(state), message(*columns), max(0.0, due or 0.0))
         return None
 
     # Changes.
 
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it; a started
-        event only with ``running``. Returns whether it was cancelled, or None if no consumer answers in time."""
-        until = time.monotonic() + ANSWER_TIMEOUT
-        while (deleted := self._delete_waiting(queue, event_id)) is None:
-            answer = self._cancel_held(queue, event_id, running, lambda: self._delete_even_if_held(queue, event_id))
-            if answer is not None or time.monotonic() > until:
-                return answer
-        return deleted
+    def cancel(
+        self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
+    ) -> CancelOutcome:
+        """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it."""
+        found = None if on_deleted is ignore_deleted else self.find(queue, event_id)
+        deadline = time.monotonic() + ANSWER_TIMEOUT
+        while (outcome := self._delete_waiting(queue, event_id)) is CancelOutcome.UNCONFIRMED:
+            outcome = self._cancel_held(queue, event_id, running, lambda: self._delete_even_if_held(queue, event_id))
+            if outcome is not CancelOutcome.UNCONFIRMED or time.monotonic() > deadline:
+                break
+        if outcome is CancelOutcome.CANCELLED and found is not None:
+            on_deleted([found.message])
+        return outcome
 
-    def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
-        deleted = 0
+    def cancel_many(
+        self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback = ignore_deleted
+    ) -> int:
+        def delete(page: Iterable[Stored], delayed: bool) -> int:
+            chosen = [(number, event) for number, event in page if which(event)]
+            deleted = self._delete_unheld(queue, chosen, delayed) if chosen else []
+            on_deleted(deleted)
+            return len(deleted)
+
+        total = 0
         for page in self._delayed_pages(queue):
-            if chosen := [stored for _, stored in page if which(stored[1])]:
-                deleted += self._delete_unheld(queue, chosen, delayed=True)
+            total += delete((stored for _, stored in page), delayed=True)
         for rows in self._ready_pages(queue):
-            waiting = [(number, message(*rest)) for number, held, *rest in rows if not held]
-            if chosen := [stored for stored in waiting if which(stored[1])]:
-                deleted += self._delete_unheld(queue, chosen, delayed=False)
-        return deleted
+            total += delete(((number, message(*rest)) for number, held, *rest in rows if not held), delayed=False)
+        return total
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         total = 0

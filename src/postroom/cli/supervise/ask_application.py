@@ -6,20 +6,21 @@ The application is imported in a process of its own. So the supervisor stays sma
 import os
 import signal
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.child_processes import python
+from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
+from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.queues.grace import needed_grace
 from postroom.core.queues.project import is_own_package
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, PostroomError
-from postroom.operate import load_application
+from postroom.operate.import_application import load_application
 
 TIMEOUT = 60.0
 
@@ -41,24 +42,15 @@ async def ask(app: str) -> Application:
     kills that process, or takes longer than a minute."""
     import asyncio  # the process that answers does not need it
 
-    reading, writing = os.pipe()
-    process = await asyncio.create_subprocess_exec(*python("-m", __name__, str(writing), app), pass_fds=[writing])
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
+    with closing(ApplicationProcess[Application](__name__, Application)) as process:
         try:
-            async with asyncio.timeout(TIMEOUT):
-                status = await process.wait()
-        except TimeoutError:
-            process.kill()
-            raise DeclarationError(f"the import of {app} has not ended in {TIMEOUT:.0f} s") from None
-        answer = pipe.read() if status == 0 else b""
-    if not answer:
-        raise DeclarationError(f"{app} cannot be imported: the process that tried ended with status {status}")
-    return msgspec.json.decode(answer, type=Application)
+            return await asyncio.to_thread(process.call, Start(app, {}, sys.path, False), TIMEOUT)
+        except NoAnswer as error:
+            raise DeclarationError(f"{app} cannot be imported: {error}") from None
 
 
-def _answer(fd: int, app: str) -> None:
-    """Imports the application and writes its description into the pipe ``fd``. Runs in the child process."""
+def _describe(app: str) -> Application:
+    """Imports the application and returns its description. Runs in the child process."""
     try:
         load_application(app)
         current = settings()
@@ -77,8 +69,7 @@ def _answer(fd: int, app: str) -> None:
         answer.folders = _folders(current.base_dir)
     except PostroomError as error:
         answer = Application(folders=_folders(str(Path.cwd())), mistake=str(error))
-    with suppress(BrokenPipeError), os.fdopen(fd, "wb") as pipe:  # The supervisor may have been stopped meanwhile.
-        pipe.write(msgspec.json.encode(answer))
+    return answer
 
 
 def _folders(base_dir: str) -> list[str]:
@@ -93,4 +84,8 @@ def _folders(base_dir: str) -> list[str]:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C reaches this process too, and must print no traceback.
-    _answer(int(sys.argv[1]), sys.argv[2])
+    if len(sys.argv) > 2:  # A supervisor of release 0.4 or earlier passes a pipe and the application.
+        os.write(int(sys.argv[1]), msgspec.json.encode(_describe(sys.argv[2])))
+    else:
+        with suppress(OSError):  # The supervisor may have been stopped meanwhile.
+            serve(lambda start: _describe(start.app))

@@ -1,50 +1,87 @@
-"""A process that imports the application and answers a consumer's questions, because the consumer runs no user code.
+"""A process that imports the application and answers a consumer or a supervisor, which run no user code.
 
 Questions and answers travel through a socket, where no other process can read them.
 """
 
+import math
 import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from postroom.base.system.child_processes import python, restore_python_path
 from postroom.core.executor.protocol import Start
+from postroom.errors import PostroomError
+
+T = TypeVar("T")
 
 
-class ApplicationProcess:
-    """Starts ``python -m MODULE``, which must call ``serve``. With ``quiet``, its output is discarded. Raises
-    OSError."""
+class NoAnswer(PostroomError):
+    """The process cannot be started, has exited, or has not answered in time."""
 
-    def __init__(self, module: str, start: Start, quiet: bool = False) -> None:
-        self._start = start
-        self._socket, theirs = socket.socketpair()
-        output = subprocess.DEVNULL if quiet else None
+
+class ApplicationProcess(Generic[T]):
+    """Runs ``python -m MODULE``, which must call ``serve``. The process starts with the first call, and again after a
+    failure or ``max_age`` seconds. With ``quiet``, its output is discarded."""
+
+    def __init__(self, module: str, answer_type: Any, quiet: bool = False, max_age: float = math.inf) -> None:
+        self._module = module
+        self._decode: Callable[[bytes], T] = msgspec.json.Decoder(answer_type).decode
+        self._output = subprocess.DEVNULL if quiet else None
+        self._max_age = max_age
+        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._started = 0.0
+
+    def call(self, start: Start, timeout: float) -> T:
+        """Sends ``start`` to the process, and returns its answer. Raises NoAnswer."""
+        if time.monotonic() - self._started > self._max_age:
+            self.close()
+        try:
+            process, connection = self._running or self._start()
+            connection.settimeout(timeout)
+            connection.sendall(msgspec.json.encode(start) + b"\n")
+            with connection.makefile("rb") as reader:
+                if line := reader.readline():
+                    return self._decode(line)
+            problem = f"its process has exited with status {process.wait(timeout)}"
+        except (TimeoutError, subprocess.TimeoutExpired):
+            problem = f"it has not finished within {timeout:.0f} s"
+        except (OSError, msgspec.MsgspecError) as error:
+            problem = str(error)
+        self.close()
+        raise NoAnswer(problem)
+
+    def _start(self) -> "tuple[subprocess.Popen[bytes], socket.socket]":
+        ours, theirs = socket.socketpair()
         with theirs:
-            command, inherited = python("-m", module, str(theirs.fileno())), [theirs.fileno()]
             try:
-                self._process = subprocess.Popen(
-                    command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, pass_fds=inherited
+                process = subprocess.Popen(
+                    python("-m", self._module, str(theirs.fileno())),
+                    stdin=subprocess.DEVNULL,
+                    stdout=self._output,
+                    stderr=self._output,
+                    pass_fds=[theirs.fileno()],
                 )
             except OSError:
-                self._socket.close()
+                ours.close()
                 raise
-
-    def ask(self, timeout: float) -> bytes:
-        """Sends ``start`` to the process, and returns its answer as JSON, or empty bytes if it has exited. Raises
-        OSError, also after ``timeout`` seconds."""
-        self._socket.settimeout(timeout)
-        self._socket.sendall(msgspec.json.encode(self._start) + b"\n")
-        with self._socket.makefile("rb") as reader:
-            return reader.readline()
+        self._running = process, ours
+        self._started = time.monotonic()
+        return process, ours
 
     def close(self) -> None:
-        self._process.kill()
-        self._process.wait()
-        self._socket.close()
+        """Ends the process. Any thread may call this."""
+        running, self._running = self._running, None
+        if running is not None:
+            process, connection = running
+            process.kill()
+            process.wait()
+            connection.close()
 
 
 def serve(answer: Callable[[Start], object]) -> None:

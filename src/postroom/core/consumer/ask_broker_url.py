@@ -6,12 +6,10 @@ import time
 from contextlib import closing
 from typing import Final
 
-import msgspec
-
 from postroom.core.executor.protocol import Start
 from postroom.errors import PostroomError
 
-from .application_process import ApplicationProcess, serve
+from .application_process import ApplicationProcess, NoAnswer, serve
 
 IMPORT_TIMEOUT: Final = 60.0
 ASK_INTERVAL: Final = 5.0  # seconds before the application is asked again, if it returned the same URL
@@ -28,8 +26,8 @@ class BrokerURL:
 
     def __call__(self) -> str:
         """Asks the application for the broker URL and returns it. Returns the known URL instead if another thread has
-        just renewed it, or if asking brought no new one within the last ``ASK_INTERVAL``. Raises PostroomError or
-        OSError if the application does not answer."""
+        just renewed it, or if asking brought no new one within the last ``ASK_INTERVAL``. Raises PostroomError
+        if the application does not answer."""
         known = self._url
         with self._lock:
             if self._url == known and time.monotonic() >= self._fresh_until:
@@ -42,11 +40,11 @@ class BrokerURL:
 
 
 def _ask(start: Start) -> str:
-    with closing(ApplicationProcess(__name__, start)) as process:
-        answer = process.ask(IMPORT_TIMEOUT)
-    if not answer:
-        raise PostroomError(f"{start.app} cannot be imported")
-    return msgspec.json.decode(answer, type=str)
+    with closing(ApplicationProcess[str](__name__, str)) as process:
+        try:
+            return process.call(start, IMPORT_TIMEOUT)
+        except NoAnswer as error:
+            raise PostroomError(f"{start.app} cannot be imported: {error}") from error
 
 
 def _answer(start: Start) -> str:

@@ -41,10 +41,13 @@ class BurialHooks:
         self._notifier = _HookExecutor(executors)
         self._waiting = 0
 
+    def stores_endings(self, queue: str, headers: Headers) -> bool:
+        triggers = UNRECORDED, *self._declared.on_buried_headers
+        return queue in self._declared.on_buried or not headers.keys().isdisjoint(triggers)
+
     async def record(self, event: Delivery, headers: Headers) -> str:
-        """Runs the hooks of the built-in extensions. Returns why they have not succeeded, or an empty string."""
-        declared, triggers = self._declared, (UNRECORDED, *self._declared.on_buried_headers)
-        if event.queue not in declared.on_buried and headers.keys().isdisjoint(triggers):
+        """Has the extensions store an ending. Returns why they have not succeeded, or an empty string."""
+        if not self.stores_endings(event.queue, headers):
             return ""
         try:
             async with asyncio.timeout(TURN_TIMEOUT):
@@ -71,7 +74,7 @@ class BurialHooks:
         return f"its executor has ended {MAX_TRIES} times"
 
     async def notify(self, event: Delivery, headers: Headers) -> None:
-        """Runs the application's ``on_buried`` hooks, and the ``on_crash`` hooks if the event has just crashed.
+        """Tells the extensions that observe dead letters, such as the application's ``on_buried`` hooks.
         Failures are only logged. Skips the event if ``MAX_WAITING`` others wait for their hooks."""
         crashed = number(headers, CRASHES) > number(event.message.headers, CRASHES)
         if not (self._declared.has_burial_listeners or (self._declared.on_crash and crashed)):

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from postroom.base.policy.verdict import Moment
-from postroom.base.wire.headers import UNRECORDED, marked
+from postroom.base.wire.headers import marked
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
@@ -35,6 +35,7 @@ from postroom.core.executor.report import OutcomeReport
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
+from postroom.core.runtime.ending import Interest
 
 from .deliveries import Deliveries
 from .in_flight import InFlightEvent, InFlightState
@@ -162,16 +163,19 @@ class InlineConsumer:
         await self.settlement.finish(FINISH_TIMEOUT)
         self._changed.set()
 
+    def stores_endings(self, queue: str, headers: Headers) -> bool:
+        return bool(burial.recorders(queue, headers))
+
     async def record(self, event: Delivery, headers: Headers) -> str:
-        """Runs the built-in extensions' ``on_buried`` hooks on the workers' thread. Returns their errors as text, or
-        an empty string."""
-        is_needed = UNRECORDED in headers or burial.recorders(event.queue, headers)
+        """Has the extensions store an ending on the workers' thread. Returns their errors as text, or an empty
+        string."""
+        is_needed = self.stores_endings(event.queue, headers)
         errors = await self._call(burial.record, event, headers) if is_needed else []
         return "; ".join(map(repr, errors))
 
     async def notify(self, event: Delivery, headers: Headers) -> None:
         """Runs the application's ``on_buried`` hooks on the workers' thread, and logs what they raise."""
-        if burial.listeners():
+        if burial.observers(Interest.DEAD_LETTERS):
             await self._call(partial(burial.notify, lifespans=self._lifespans), event, headers)
 
     async def _call(

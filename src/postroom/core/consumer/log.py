@@ -17,6 +17,7 @@ from postroom.base.policy.verdict import Ack, Bury, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.printable import json_line, safe
 from postroom.base.wire import headers as h
+from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
@@ -104,8 +105,10 @@ class Log:
         for failure in report.caught:
             is_outcome = is_done and failure is report.caught[-1]
             self._annotate(event, structs.replace(report if is_outcome else StepReport(), step=failure.step))
-            self._not_consumed(event, seconds if is_outcome else None, "failed", failure.error, failure.traceback)
-            text, values = "step %s was given up: %s", (failure.step, failure.error)
+            self._not_consumed(
+                event, seconds if is_outcome else None, "failed", str(failure.error), failure.traceback
+            )
+            text, values = "step %s was given up: %s", (failure.step, str(failure.error))
             self._write_failure(logging.WARNING, event, text, values, failure.traceback, step=failure.step)
         if not (is_done and report.caught):
             self._annotate(event, report)
@@ -142,7 +145,7 @@ class Log:
     def request_failed(self, event: Delivery, error: str, traceback: str, seconds: float) -> None:
         """Counts and records a failed request as dropped. Logs it only if its traceback is new, because the
         caller gets the error, and may expect it."""
-        self._not_consumed(event, seconds, "dropped", error, traceback)
+        self._not_consumed(event, seconds, "dropped", error, traceback, Outcome.FAILED)
         if new := self._new(event, traceback):
             self._write(
                 logging.WARNING, event, "failed, which is the answer to its request: %s", error, traceback=new
@@ -163,8 +166,12 @@ class Log:
         self._not_consumed(event, seconds, "failed" if traceback else "retried", reason, traceback)
 
     def dropped(self, event: Delivery, reason: str, seconds: float | None) -> None:
-        """Records that the worker raised ``Drop``, or that the event was cancelled."""
+        """Records that the worker raised ``Drop``."""
         self._not_consumed(event, seconds, "dropped", reason)
+        self._write(logging.WARNING, event, "dropped: %s", reason)
+
+    def cancelled(self, event: Delivery, reason: str) -> None:
+        self._not_consumed(event, None, "dropped", reason, final=Outcome.CANCELLED)
         self._write(logging.WARNING, event, "dropped: %s", reason)
 
     def expired(self, event: Delivery, reason: str) -> None:
@@ -172,10 +179,10 @@ class Log:
         self._not_consumed(event, 0.0, "dropped", reason)
         self._write(logging.INFO, event, "is not started: %s", reason)
 
-    def replaced(self, event: Delivery) -> None:
-        """Records that ``unique_by`` dropped the event in favour of a later one with the same key."""
-        self._not_consumed(event, 0.0, "dropped", "another event with the same key waits")
-        self._write(logging.DEBUG, event, "is dropped: another event with the same key waits")
+    def replaced(self, event: Delivery, reason: str) -> None:
+        """Records that ``unique_by`` dropped the event in favour of another with the same key."""
+        self._not_consumed(event, 0.0, "dropped", reason)
+        self._write(logging.DEBUG, event, "is dropped: %s", reason)
 
     def interrupted(self, events: Sequence[Delivery], why: str, seconds: float | None = None) -> None:
         """Records that events of one queue have run without an outcome, and will run again."""
@@ -199,11 +206,11 @@ class Log:
         )
 
     def _not_consumed(
-        self, event: Delivery, seconds: float | None, outcome: str, error: str, traceback: str = ""
+        self, event: Delivery, seconds: float | None, outcome: str, error: str, traceback: str = "", final: str = ""
     ) -> None:
         self.metrics.not_consumed(event, outcome)
         if self._history is not None:
-            self._history.record([event], seconds, outcome, error, traceback)
+            self._history.record([event], seconds, outcome, error, traceback, final)
 
     def _write_failure(
         self, level: int, event: Delivery, text: str, values: tuple[object, ...], traceback: str, **fields: object

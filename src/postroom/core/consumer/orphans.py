@@ -14,7 +14,7 @@ import logging
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -24,9 +24,11 @@ from postroom.base.policy.blame import WITH_CONSUMER
 from postroom.base.policy.verdict import Ack, Bury, Reschedule, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.message import Headers
 from postroom.base.wire.stream import RECENT_SUFFIX, STREAM_RETENTION
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Record, Stream
 from postroom.errors import PostroomError
 
 from .choice import in_short
@@ -136,9 +138,8 @@ class OrphanReporter:
             del self._orphaned[: len(report.orphaned)]
 
     async def _publish(self, report: Report) -> bool:
-        message = Message(new_id(), msgspec.json.encode(report), {}, time.time())
         try:
-            await asyncio.to_thread(self._broker.publish, STREAM, [message], 0, PUBLISH_TIMEOUT)
+            await asyncio.to_thread(Stream(self._broker, STREAM, Report).append, report, PUBLISH_TIMEOUT)
         except PostroomError as error:
             if not self._failing:
                 text = "the stream %s cannot be written, so other consumers may take this one's tasks for lost: %s"
@@ -211,26 +212,18 @@ class Orphans:
     async def _follow(self) -> None:
         while True:
             try:
-                await self._read()
+                await Stream(self._broker, STREAM, Report).follow(self._on_report, STREAM_RETENTION)
             except PostroomError as error:
                 log.warning("the stream %s cannot be read, so running tasks may be taken for lost: %s", STREAM, error)
             await asyncio.sleep(HEARTBEAT_INTERVAL)
 
-    async def _read(self) -> None:
-        reader = self._broker.reader(STREAM, None, STREAM_RETENTION)
-        try:
-            while True:
-                self._learn(filter(None, (entry.decode(Report) for entry in await reader.read())))
-        finally:
-            await reader.close()
-
-    def _learn(self, reports: Iterable[Report]) -> None:
-        for report in reports:
-            self._running.update(report.running)
-            self._orphaned.update(dict.fromkeys(report.orphaned))
-            self._verdicts.update(dict.fromkeys(report.done, Ack()))
-            self._verdicts.update({key: Bury(headers) for key, headers in report.buried.items()})
-            self._verdicts.update({key: Reschedule(headers, 0.0) for key, headers in report.rescheduled.items()})
+    def _on_report(self, record: Record[Report]) -> None:
+        report = record.value
+        self._running.update(report.running)
+        self._orphaned.update(dict.fromkeys(report.orphaned))
+        self._verdicts.update(dict.fromkeys(report.done, Ack()))
+        self._verdicts.update({key: Bury(headers) for key, headers in report.buried.items()})
+        self._verdicts.update({key: Reschedule(headers, 0.0) for key, headers in report.rescheduled.items()})
         for known in (self._verdicts, self._orphaned):
             while len(known) > MAX_KNOWN:
                 known.popitem(last=False)
@@ -246,7 +239,7 @@ def _without_texts(headers: Headers) -> Headers:
     """Returns the headers that a report may have. Of an exception, only its type is left."""
     kept: Headers = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
     if h.LAST_ERROR in headers:
-        kept[h.LAST_ERROR] = h.text(headers, h.LAST_ERROR).partition(":")[0]
+        kept[h.LAST_ERROR] = ErrorInfo.from_stored(h.text(headers, h.LAST_ERROR)).without_details()
     return kept
 
 

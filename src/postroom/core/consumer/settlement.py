@@ -15,11 +15,11 @@ from typing import Any, Final, Protocol, TypeVar
 
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import BY_CONSUMER, REWOUND
-from postroom.base.policy.error_groups import raised
 from postroom.base.policy.failures import Failures, Fate
-from postroom.base.policy.verdict import Ack, Bury, Ending, FailureKind, Limits, Moment, Reschedule, Verdict
+from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Unrecorded, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply, of_error
 from postroom.brokers.session import Delivery, Session
@@ -49,7 +49,10 @@ _NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REP
 
 
 class Hooks(Protocol):
-    """Runs the ``on_buried`` hooks for an event, given the headers of its dead letter."""
+    """Runs the extensions' ``on_ended`` for an event, given the headers of its dead letter."""
+
+    def stores_endings(self, queue: str, headers: Headers) -> bool:
+        """Returns whether ``record`` has anything to do for such an event."""
 
     async def record(self, event: Delivery, headers: Headers) -> str:
         """Runs the hooks that must succeed before the burial. Returns why they have not, or an empty string."""
@@ -95,8 +98,8 @@ class Settlement:
         if (steps := outcome.steps) is not None:
             delivery = events[0].delivery
             self._log.steps(delivery, steps, outcome.seconds, isinstance(outcome, Done))
-            for each in steps.caught:
-                self._note_failure(delivery, each.error.partition(":")[0], each.error, step=each.step)
+            for caught in steps.caught:
+                self._note_failure(delivery, caught.error.type, str(caught.error), step=caught.step)
         if isinstance(outcome, Failed):
             for event in events:
                 self._failed(event, outcome)
@@ -138,9 +141,10 @@ class Settlement:
             self._session.ack(held)
             self._in_flight.acknowledged(held)
         self._in_flight.left(events)
-        for event in events if len(held) < len(events) else ():
-            if not event.held:
-                self._keep(event, Ack())
+        if len(held) < len(events):
+            for event in events:
+                if not event.held:
+                    self._keep(event, Ack())
         if self._queues[events[0].delivery.queue].order is not None:
             for event in events:
                 if event.held and (order := self._order_of(event)) is not None:
@@ -189,9 +193,9 @@ class Settlement:
         if isinstance(verdict, Bury):
             self._log.verdict(event.delivery, verdict)
         else:
-            self._log.dropped(event.delivery, reason, None)
+            self._log.cancelled(event.delivery, reason)
         if (event.noted or h.CRASHES in headers) and self._is_unrecorded(event, failed):
-            verdict = policy.unrecorded(burial, Ending.CANCELLED if cancelled.bury else Ending.DISCARDED)
+            verdict = policy.unrecorded(burial, Unrecorded.CANCELLED if cancelled.bury else Unrecorded.DISCARDED)
         self._carry_out(event, verdict, of_error("EventCancelled", reason))
 
     def _failed(self, event: InFlightEvent, failed: Failed) -> None:
@@ -205,7 +209,7 @@ class Settlement:
         elif failed.kind is FailureKind.REPUBLISHED:
             self._log.republished(delivery, failed.error, failed.traceback, failed.seconds)
             if failed.traceback:
-                self._note_failure(delivery, failed.error.partition(":")[0], failed.error, "retried")
+                self._note_failure(delivery, failed.info.type or "Retry", failed.error, "retried")
         elif failed.kind is FailureKind.EXPIRED:
             self._log.expired(delivery, failed.error)
             self._failures_of(delivery).expired(time.monotonic(), h.name_of(delivery.message.headers))
@@ -217,21 +221,28 @@ class Settlement:
                 self._log.verdict(delivery, verdict)
         elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
             self._log.retry_requested(delivery, verdict.delay, failed.error, failed.seconds)
+            if failed.max_attempts is None:
+                job = h.name_of(delivery.message.headers)
+                failures = self._queues[delivery.queue].failures
+                failures.retried(time.monotonic(), delivery.message.id, job, failed.error, verdict.delay)
         else:
-            its_own = failed.kind is FailureKind.BURY  # a deliberate burial does not count as a failure
-            traceback = "" if its_own else failed.traceback
-            # The first word of free text could pass for an exception's type, so the history gets the whole reason.
-            self._log.verdict(
-                delivery, verdict, failed.seconds, traceback, "" if failed.is_free_text else failed.error
-            )
-            if isinstance(verdict, Ack):
-                self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
-            if not its_own:
-                kind = _NO_EXCEPTIONS.get(failed.kind) or raised(failed.error, failed.step).partition(":")[0]
-                self._note_failure(delivery, kind, failed.error, _fate(verdict), step=failed.step)
+            self._log_failure(delivery, failed, verdict)
         if isinstance(verdict, Bury) and self._is_unrecorded(event, failed):
-            verdict = policy.unrecorded(verdict, Ending.FAILED)
-        self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.error, verdict))
+            verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
+        self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
+
+    def _log_failure(self, delivery: Delivery, failed: Failed, verdict: Verdict) -> None:
+        is_deliberate = failed.kind is FailureKind.BURY
+        traceback = "" if is_deliberate else failed.traceback
+        # The first word of a worker's own reason could pass for a type, so the history gets the burial's reason.
+        is_own_reason = failed.kind in (FailureKind.BURY, FailureKind.RETRY) and not failed.info.type
+        self._log.verdict(delivery, verdict, failed.seconds, traceback, "" if is_own_reason else failed.error)
+        if isinstance(verdict, Ack):
+            self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
+        if not is_deliberate:
+            raised = failed.info.type if failed.steps is None else failed.steps.error_type or failed.info.type
+            kind = _NO_EXCEPTIONS.get(failed.kind) or raised or "NeedsNewerCode"
+            self._note_failure(delivery, kind, failed.error, _fate(verdict), step=failed.step)
 
     def crashed(self, event: InFlightEvent, how: str, seconds: float | None = None) -> None:
         """Retries or buries an event that killed its executor, or settles it as cancelled if it was. ``how``
@@ -246,11 +257,11 @@ class Settlement:
         else:
             self._log.verdict(event.delivery, verdict, seconds, error=f"its executor {how}")
         if isinstance(verdict, Bury) and self._is_unrecorded(event):
-            verdict = policy.unrecorded(verdict, Ending.FAILED)
+            verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
 
     def _is_unrecorded(self, event: InFlightEvent, failed: Failed | None = None) -> bool:
-        """Returns whether ``Extension.record_ending`` must be called if the event ends with this outcome."""
+        """Returns whether only the consumer can tell the extensions, if the event ends with this outcome."""
         records_starts = self._queues[event.delivery.queue].declaration.policy.records_starts
         return records_starts and (failed is None or failed.kind not in _NOTHING_TO_RECORD)
 
@@ -302,17 +313,28 @@ class Settlement:
 
     def needs_newer_code(self, event: InFlightEvent, why: str) -> None:
         """Postpones an event that only newer code can read, as if an executor had found that out."""
-        self._failed(event, Failed(FailureKind.NEWER, why, "", 0.0, 0.0, queue=event.delivery.queue, places=[]))
+        self._failed(
+            event, Failed(FailureKind.NEWER, ErrorInfo("", why), "", 0.0, 0.0, queue=event.delivery.queue, places=[])
+        )
 
     def replaced(self, event: InFlightEvent) -> None:
         """Drops an event that ``unique_by`` has found to be a duplicate."""
-        self._log.replaced(event.delivery)
-        self._carry_out(event, Ack())
+        reason = "another event with the same key waits"
+        self._log.replaced(event.delivery, reason)
+        self._drop_unstarted(event, reason)
 
     def missed(self, event: InFlightEvent) -> None:
         """Drops a tick that a later time of its schedule has replaced."""
-        self._log.expired(event.delivery, "it has waited until a later time of its schedule was due")
-        self._carry_out(event, Ack())
+        reason = "it has waited until a later time of its schedule was due"
+        self._log.expired(event.delivery, reason)
+        self._drop_unstarted(event, reason)
+
+    def _drop_unstarted(self, event: InFlightEvent, reason: str) -> None:
+        headers = event.delivery.message.headers
+        verdict: Verdict = Ack()
+        if self._hooks is not None and self._hooks.stores_endings(event.delivery.queue, headers):
+            verdict = policy.unrecorded(policy.buried(headers, reason, "", self.moment()), Unrecorded.REPLACED)
+        self._carry_out(event, verdict)
 
     def give_id(self, event: InFlightEvent) -> None:
         """Replaces an event without an id by a copy with an id, which stays the same at every delivery."""
@@ -553,7 +575,10 @@ class Settlement:
 
     def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         self._log.consumed([event.delivery for event in events], seconds)
-        self._failures_of(events[0].delivery).consumed(time.monotonic(), len(events))
+        failures = self._failures_of(events[0].delivery)
+        failures.consumed(time.monotonic(), len(events))
+        if failures.has_retries:
+            failures.end_retries({h.name_of(event.delivery.message.headers) for event in events})
 
     def _note_failure(
         self, delivery: Delivery, error: str, message: str = "", fate: Fate = "", step: str = ""

@@ -6,15 +6,13 @@ order, so they agree on which was first. Only the author of that record performs
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterable
+from functools import partial
 from typing import Final, Generic, TypeVar
 
-import msgspec
-
-from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Stream
 from postroom.errors import BrokerError
 
 T = TypeVar("T")
@@ -29,22 +27,21 @@ class SharedLog(Generic[T]):
     returned with their ids. Methods raise BrokerError, and ``append`` also PublishError."""
 
     def __init__(self, broker: Broker, stream: str, record: type[T]) -> None:
-        self._broker = broker
-        self._stream = stream
-        self._record = record
+        self._open_stream = partial(Stream, broker, stream, record)
+        self._stream = self._open_stream()
         self._reader: StreamReader | None = None
 
     async def open(self, newest: Entry) -> list[tuple[str, T]]:
         """Opens the log and returns its latest records, up to the entry ``newest``."""
         start = max(0, newest.offset - READ_BACK)
-        self._reader = await asyncio.to_thread(self._broker.reader, self._stream, start)
+        self._stream = self._open_stream()
+        self._reader = await asyncio.to_thread(self._stream.broker.reader, self._stream.name, start)
         return await self._read_to(newest.message.id)
 
     async def append(self, record: T) -> tuple[str, list[tuple[str, T]]]:
         """Appends the record. Returns its id and the unread records, at least up to this one."""
-        message = Message(new_id(), msgspec.json.encode(record), {}, time.time())
-        await asyncio.to_thread(self._broker.publish, self._stream, [message], 0, TIMEOUT)
-        return message.id, await self._read_to(message.id)
+        record_id = await asyncio.to_thread(self._stream.append, record, TIMEOUT)
+        return record_id, await self._read_to(record_id)
 
     async def read(self) -> list[tuple[str, T]]:
         """Returns the records that were appended since the last read."""
@@ -64,7 +61,7 @@ class SharedLog(Generic[T]):
             try:
                 await reader.close()
             except Exception:
-                logging.getLogger("postroom").exception("the stream %s could not be closed", self._stream)
+                logging.getLogger("postroom").exception("the stream %s could not be closed", self._stream.name)
 
     async def _read_to(self, id: str) -> list[tuple[str, T]]:
         assert self._reader is not None
@@ -74,9 +71,8 @@ class SharedLog(Generic[T]):
                 while not any(entry.message.id == id for entry in entries):
                     entries += await self._reader.read()
         except TimeoutError:
-            raise BrokerError(f"the stream {self._stream} cannot be read") from None
+            raise BrokerError(f"the stream {self._stream.name} cannot be read") from None
         return self._records(entries)
 
     def _records(self, entries: Iterable[Entry]) -> list[tuple[str, T]]:
-        records = [(entry.message.id, entry.decode(self._record)) for entry in entries]
-        return [(id, record) for id, record in records if record is not None]
+        return [(record.id, record.value) for record in self._stream.records(entries)]

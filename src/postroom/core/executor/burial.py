@@ -1,51 +1,57 @@
-"""Calls the extensions' hooks for an event that becomes a dead letter."""
+"""Calls the extensions' ``on_ended`` for an event that its consumer has ended, in a process that runs no workers."""
 
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from functools import partial
+from typing import Final
 
-from postroom.base.wire.headers import UNRECORDED
+from postroom.base.policy.verdict import Unrecorded
+from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.core.queues import registry
+from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
-from postroom.core.runtime.runtime import current
+from postroom.core.runtime.runtime import broker, current
 
 from .lifespans import Lifespans
 
+_CAUSES: Final[dict[object, Cause]] = {
+    Unrecorded.CANCELLED: Cause.STOPPED,
+    Unrecorded.DISCARDED: Cause.ABORTED,
+    Unrecorded.REPLACED: Cause.REPLACED,
+}
+
 
 def recorders(queue: str, headers: Headers) -> list[Extension]:
-    """Returns the built-in extensions that have an ``on_buried`` for an event with these headers."""
-    extensions = current().extensions
+    """Returns the extensions that must store the ending of an event with these headers."""
     assignment = registry.assignments().get(queue)  # a reload may have removed it
-    found = extensions.select(Extension.on_buried, assignment.extensions if assignment else (), headers)
-    return [each for each in found if each not in extensions.installed]
+    interests = (Interest.ALL, Interest.UNSEEN) if h.UNRECORDED in headers else (Interest.ALL,)
+    return current().extensions.interested(queue, interests, assignment.extensions if assignment else (), headers)
 
 
-def listeners() -> list[Extension]:
-    """Returns the application's extensions that have an ``on_buried``."""
-    extensions = current().extensions
-    return [each for each in extensions.select(Extension.on_buried) if each in extensions.installed]
+def observers(interest: Interest) -> list[Extension]:
+    """Returns the extensions that observe dead letters of all queues."""
+    return current().extensions.interested("", (interest,))
 
 
 def record(queue: str, message: Message) -> list[BaseException]:
-    """Calls the built-in extensions' ``on_buried`` hooks, or ``record_ending`` for an ``UNRECORDED`` event, and
-    returns what they have raised. The message has the headers of the dead letter."""
-    if UNRECORDED in message.headers:
-        hooks = [each.record_ending for each in current().extensions.select(Extension.record_ending)]
-    else:
-        hooks = [each.on_buried for each in recorders(queue, message.headers)]
-    return _errors_of([partial(_call, hook, queue, message) for hook in hooks])
+    """Tells the ``recorders``, and returns what they have raised. The message has the headers of a dead letter."""
+    cause = _CAUSES.get(message.headers.get(h.UNRECORDED), Cause.BURIED)
+    return _errors_of(
+        [partial(_tell, extension, queue, message, cause) for extension in recorders(queue, message.headers)]
+    )
 
 
 def notify(queue: str, message: Message, lifespans: Lifespans, crashed: bool = False) -> list[BaseException]:
-    """Starts the lifespans and calls the application's ``on_buried`` hooks, if it has any. With ``crashed``, which
-    means that the event has just killed its executor, calls the ``on_crash`` hooks first. Returns all exceptions that
-    were raised."""
-    on_crash = current().extensions.select(Extension.on_crash) if crashed else []
-    calls: list[Callable[[], None]] = [partial(_call, each.on_crash, queue, message) for each in on_crash]
-    if installed := listeners():
-        calls += [lifespans.start, *(partial(_call, each.on_buried, queue, message) for each in installed)]
+    """Tells the ``observers`` of a dead letter, and returns what they have raised. ``crashed`` says that the event
+    has just killed its executor. The lifespans start before the application's own functions are called."""
+    tell = partial(_tell, queue=queue, message=message, cause=Cause.CRASHED if crashed else Cause.BURIED)
+    calls: list[Callable[[], None]] = []
+    if crashed:
+        calls += [partial(tell, extension) for extension in observers(Interest.CRASHES)]
+    if listeners := observers(Interest.DEAD_LETTERS):
+        calls += [lifespans.start, *(partial(tell, extension) for extension in listeners)]
     return _errors_of(calls)
 
 
@@ -59,11 +65,11 @@ def _errors_of(calls: Sequence[Callable[[], None]]) -> list[BaseException]:
     return errors
 
 
-def _call(hook: Callable[[str, Message], None], queue: str, message: Message) -> None:
-    """Calls a hook inside the extensions' ``around_burial``, in a copy of the current context."""
+def _tell(extension: Extension, queue: str, message: Message, cause: Cause) -> None:
+    """Calls ``on_ended`` inside the extensions' ``around_burial``, in a copy of the current context."""
 
     def surrounded() -> None:
-        with entered([each.around_burial for each in current().extensions.select(Extension.around_burial)]):
-            hook(queue, message)
+        with entered([other.around_burial for other in current().extensions.select(Extension.around_burial)]):
+            extension.on_ended(Ending(broker(), queue, message, cause, h.text(message.headers, h.REASON)))
 
     copy_context().run(surrounded)

@@ -25,6 +25,7 @@ from postroom.brokers.connect import may_join_transactions
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.worker import BatchWorker, Worker
+from postroom.core.runtime.ending import Interest
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current, override, settings
@@ -275,7 +276,7 @@ def _declare(startup: Startup, pool: PoolFlags) -> Declared:
         configured.secrets,
         [queue.name for queue in registry.queues() if queue.name not in assignments],
         [name for name in assignments if burial.recorders(name, {})],
-        bool(extensions.select(Extension.on_crash)),
+        bool(burial.observers(Interest.CRASHES)),
         configured.alerts,
         project.packages(),
         sorted(extensions.headers),
@@ -283,7 +284,7 @@ def _declare(startup: Startup, pool: PoolFlags) -> Declared:
         startup=startup,
         release=configured.release or "",
         history=configured.history_options,
-        has_burial_listeners=bool(burial.listeners()),
+        has_burial_listeners=bool(burial.observers(Interest.DEAD_LETTERS)),
         database=database_kind() if pool.adapts else DatabaseKind.NONE,
     )
 

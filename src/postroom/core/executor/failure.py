@@ -7,6 +7,7 @@ from postroom.base import exception_text
 from postroom.base.policy.retry_rule import RetryRule, rule_for
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, TooLate
+from postroom.base.wire.error_info import ErrorInfo
 
 from .main_thread import needs_main_thread
 from .protocol import Failed
@@ -54,7 +55,7 @@ def failure(
     try:
         signals = (kind for signal, kind in _KINDS.items() if isinstance(error, signal))
         kind = error.kind if isinstance(error, Undecodable) else next(signals, FailureKind.FAILED)
-        text = exception_text.sentence(error) if kind is FailureKind.FAILED else exception_text.text(error)
+        info = exception_text.info(error) if kind is FailureKind.FAILED else _reason_of(error)
         rule, after = rule_for(error, rules), 0.0
         if isinstance(error, Retry):
             rule = RetryRule(error.max_attempts)
@@ -68,17 +69,21 @@ def failure(
         )
         trace = exception_text.of_worker(error) if traced else ""
         overrides = rule.max_attempts, rule.backoff
-        failed = Failed(kind, text, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
+        failed = Failed(kind, info, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
         failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
-        failed.is_free_text = kind in (FailureKind.BURY, FailureKind.RETRY) and not _names_its_cause(error, text)
         return failed
     except BaseException as broken:  # noqa: BLE001 - see above
-        text = f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})"
-        return Failed(FailureKind.FAILED, text, "", 0.0, seconds, queue=queue, places=[place])
+        info = ErrorInfo(type(error).__name__, f"(it cannot be shown: reading it raised {type(broken).__name__})")
+        return Failed(FailureKind.FAILED, info, "", 0.0, seconds, queue=queue, places=[place])
 
 
-def _names_its_cause(signal: BaseException, reason: str) -> bool:
-    """Returns whether the reason begins with the type of the exception that led to the signal, as that of a failed
-    Celery task does."""
+def _reason_of(signal: BaseException) -> ErrorInfo:
+    """Returns the reason of a signal. If that is the exception which has led to the signal, as for a failed task of
+    Celery, it has that exception's type."""
+    reason = exception_text.text(signal)
     cause = signal.__context__ if signal.__cause__ is None else signal.__cause__
-    return cause is not None and reason.partition(":")[0] in (exception_text.name_of(cause), type(cause).__name__)
+    if cause is not None:
+        for name in (exception_text.name_of(cause), type(cause).__name__):
+            if reason == name or reason.startswith(f"{name}: "):
+                return ErrorInfo(name, reason[len(name) + 2 :])
+    return ErrorInfo("", reason)

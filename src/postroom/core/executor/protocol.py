@@ -41,7 +41,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 20
+PROTOCOL = 21
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -107,7 +107,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
 class Declared(Struct, tag=2, array_like=True):
     """Up: what the application declares. ``queues`` have a worker, and ``project`` lists the application's packages.
 
-    A built-in extension must record a new dead letter if its queue is in ``on_buried``, or if it has one of
+    An extension must record the ending of an event if its queue is in ``on_buried``, or if it has one of
     ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
     ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
     process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one."""
@@ -216,7 +216,7 @@ class Item(Message, array_like=True, gc=False):
 
 
 class RecordBurial(Struct, tag=27, array_like=True):
-    """Down, to an executor that serves no queues: call the built-in extensions' ``on_buried`` for this event. It
+    """Down, to an executor that serves no queues: call ``on_ended`` of the extensions that store endings. It
     answers HooksDone."""
 
     queue: str
@@ -224,8 +224,8 @@ class RecordBurial(Struct, tag=27, array_like=True):
 
 
 class CallHooks(Struct, tag=14, array_like=True):
-    """Down, to an executor that serves no queues: call the application's ``on_buried`` for this event, and every
-    ``on_crash`` if it ``crashed`` its executor. It answers HooksDone."""
+    """Down, to an executor that serves no queues: call ``on_ended`` of the extensions that observe this dead
+    letter. ``crashed`` says that it has just killed its executor. It answers HooksDone."""
 
     queue: str
     item: Item
@@ -268,14 +268,12 @@ class Done(Struct, tag=7, array_like=True):
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
-    the error because the worker was not on the main thread. ``memory`` is as in ``Done``. ``is_free_text`` means
-    that ``error`` is the worker's reason for a ``Bury`` or ``Retry``, and does not begin with an exception's type."""
+    the error because the worker was not on the main thread. ``memory`` is as in ``Done``."""
 
     queue: str
     places: list[int]
     needs_main_thread: bool = False
     memory: int = 0
-    is_free_text: bool = False
 
 
 class Stop(Struct, tag=9, array_like=True):

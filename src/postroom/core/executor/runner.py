@@ -3,6 +3,7 @@
 import inspect
 import os
 import sys
+import time
 import traceback
 from collections.abc import Callable, Container
 from contextlib import AbstractContextManager
@@ -11,8 +12,9 @@ from functools import partial
 from threading import Event
 from typing import Any, NoReturn
 
-from postroom.base.policy.verdict import FailureKind, why_newer
+from postroom.base.policy.verdict import FailureKind, is_acknowledged, why_newer
 from postroom.base.signals import Retry
+from postroom.base.system.threads import off_the_loop
 from postroom.base.text.printable import safe_record
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
@@ -23,14 +25,22 @@ from postroom.core.queues.assign import Assignment, WorkerKind
 from postroom.core.queues.class_attributes import name_instance
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.attempt import Attempt, running
+from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.extensions import entered
-from postroom.core.runtime.runtime import current
+from postroom.core.runtime.runtime import broker, current
 from postroom.core.runtime.worker_loop import current_loop
-from postroom.errors import Unsupported
+from postroom.errors import StepFailed, Unsupported
 
 from .failure import Expired, Undecodable, failure
 from .protocol import Failed, Item
+
+_CAUSES = {
+    FailureKind.DROP: Cause.DROPPED,
+    FailureKind.REPUBLISHED: Cause.DROPPED,
+    FailureKind.EXPIRED: Cause.EXPIRED,
+    FailureKind.CANCELLED: Cause.INTERRUPTED,
+}
 
 
 class QueueRunner:
@@ -135,20 +145,32 @@ class QueueRunner:
 
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
         """Returns the outcome of an event that has raised ``error``, with the retry options of its rule or
-        attempt. Passes it to the extensions' ``on_failure`` first."""
+        attempt. Passes it to the extensions first."""
         attempt = running.get()
         own = attempt if attempt is not None and attempt.messages[0] is item else None
         rules = self._assignment.for_event(item.headers).retry_rules
         failed = failure(self.name, item.place, error, seconds, rules, bool(own and own.checkpointed))
         failed.steps = None if own is None else own.steps
+        if failed.steps is not None and failed.step and isinstance(error, StepFailed):
+            failed.steps.error_type = error.error
         if own is not None and failed.kind is FailureKind.FAILED:
             failed.max_attempts = failed.max_attempts or own.max_attempts
         try:
             for extension in self._select(Extension.on_failure, item.headers):
                 extension.on_failure(self.name, item, error, failed)
+            self._report_if_ended(item, failed)
         except Retry as retry:
             return failure(self.name, item.place, retry, seconds, {}, failed.checkpointed)
         return failed
+
+    def _report_if_ended(self, item: Item, failed: Failed) -> None:
+        """Calls the extensions' ``on_ended`` if the consumer will neither retry nor bury the event."""
+        cause = _CAUSES.get(failed.kind, Cause.ANSWERED)
+        if not is_acknowledged(item, failed, time.time()):
+            return
+        for extension in self._extensions.interested(self.name, (Interest.ALL,), self._wanted, item.headers):
+            ending = Ending(broker(), self.name, item, cause, failed.error, failed.steps)
+            off_the_loop(partial(extension.on_ended, ending))
 
     def may_block(self, item: Item) -> bool:
         """Returns whether ``open`` may wait for a database, because a header of the event calls for an extension."""

@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
 
 CUT_OFF: Final = "it was cut off by a shutdown"
@@ -23,6 +24,8 @@ REASONS: Final = {
     "overflow": "a consumer could not write to the history, or its writes were lost",
     "unrecorded": "a consumer of an older version of Postroom, or with the history turned off, was running",
 }
+
+_FINAL_OUTCOMES: Final = {"consumed": Outcome.SUCCEEDED, "buried": Outcome.FAILED, "dropped": Outcome.DROPPED}
 
 
 class LogLine(Struct, array_like=True, gc=False):
@@ -47,6 +50,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
 
     ``step``, ``ending`` and ``timeline`` are those of a flow's ``StepReport``. The last attempt of a step is
     ``failed`` too if the flow's function gets the failure.
+
+    ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled, or because it was a
+    request that failed. Whoever cancels a waiting event records that as such an attempt.
     """
 
     queue: str
@@ -70,6 +76,22 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     step: str = ""
     ending: str = ""
     timeline: tuple[RecordedStep, ...] = ()
+    final: str = ""
+
+    @property
+    def final_outcome(self) -> Outcome | None:
+        """How the event has ended with this attempt, or None if it went on. A flow is also consumed whenever it
+        begins to wait, so it has ended only if it has an ``ending``."""
+        if self.final:
+            return Outcome(self.final)
+        if self.ending == "cancelled" and self.outcome != "dropped":
+            return Outcome.CANCELLED
+        return _FINAL_OUTCOMES.get(self.outcome)
+
+    @property
+    def is_presumed(self) -> bool:
+        """Whether this records a cancellation by somebody who has not seen the event, which may have ended before."""
+        return self.final == Outcome.CANCELLED and not self.published
 
     @property
     def started(self) -> float:
@@ -85,6 +107,24 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
         """Whether the attempt has anything that may quote its payload."""
         texts = self.error or self.fields or self.log or self.traceback or self.step or self.timeline
         return bool(texts) or self.payload is not None
+
+
+def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
+    """Returns the one of an event's attempts, given newest first, that says how the event stands. That is the latest,
+    except that neither a dropped duplicate nor a presumed cancellation undoes an earlier ending."""
+    witnessed = [attempt for attempt in attempts if not attempt.is_presumed]
+    if not witnessed or witnessed[0].final_outcome is None:
+        return next((attempt for attempt in attempts if attempt.is_presumed), witnessed[0] if witnessed else None)
+    latest = witnessed[0]
+    if latest.final_outcome is Outcome.DROPPED:
+        for attempt in witnessed:
+            if (
+                attempt.final_outcome is Outcome.SUCCEEDED
+                and attempt.published == latest.published
+                and not latest.ending
+            ):
+                return attempt
+    return latest
 
 
 class Gap(Struct, frozen=True):

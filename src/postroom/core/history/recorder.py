@@ -56,9 +56,12 @@ class Recorder:
     gap. Each write also moves the consumer's own gap, which begins where its written attempts end. That gap remains
     if the consumer is killed.
 
-    One thread calls ``record``, ``annotate`` and ``logged``, which never block."""
+    One thread calls ``record``, ``annotate`` and ``logged``, which never block. Without ``has_thread``, only
+    ``close`` writes."""
 
-    def __init__(self, store: HistoryStore, queues: Mapping[str, Kept], release: str) -> None:
+    def __init__(
+        self, store: HistoryStore, queues: Mapping[str, Kept], release: str, has_thread: bool = True
+    ) -> None:
         self.queues = queues
         self.release = release
         self._store = store
@@ -79,10 +82,17 @@ class Recorder:
         self._wake = threading.Event()
         self._stopping = False
         self._thread = threading.Thread(target=self._run, name="postroom-history", daemon=True)
-        self._thread.start()
+        if has_thread:
+            self._thread.start()
 
     def record(
-        self, events: Sequence[Delivery], seconds: float | None, outcome: str, error: str = "", traceback: str = ""
+        self,
+        events: Sequence[Delivery],
+        seconds: float | None,
+        outcome: str,
+        error: str = "",
+        traceback: str = "",
+        final: str = "",
     ) -> None:
         """Buffers attempts of one queue that have just ended, and took ``seconds`` each. If the buffer is full, they
         are dropped, and later stored as a gap."""
@@ -101,6 +111,7 @@ class Recorder:
                 if h.STEP in headers and queue.endswith(STEPS_SUFFIX):
                     attempt.step = base_name(h.checkpoint_of(headers))
             if error:
+                attempt.final = final
                 attempt.error = storable(error[:MAX_ERROR_LENGTH])
                 size += len(attempt.error)
             if kept.details:
@@ -143,7 +154,10 @@ class Recorder:
         """Tells the thread to write what is buffered and end, and waits up to ``seconds`` for it."""
         self._stopping = True
         self._wake.set()
-        self._thread.join(seconds)
+        if self._thread.ident is None:
+            self._run()
+        else:
+            self._thread.join(seconds)
 
     def _run(self) -> None:
         idle_until, maintain_at = 0.0, time.monotonic() + MAINTENANCE_INTERVAL / 4

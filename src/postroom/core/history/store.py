@@ -14,16 +14,18 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.settings import HISTORY_OFF, HistoryOptions
-from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.message import Message, created, new_id
+from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
 from postroom.base.wire.stream import RECENT_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
-from postroom.core.runtime.runtime import new_broker, settings
+from postroom.core.runtime.runtime import current, new_broker, settings
 from postroom.errors import BrokerError
 
 from . import packing
-from .attempt import Gap, RecordedAttempt, storable
+from .attempt import Gap, RecordedAttempt, deciding, storable
 from .stream import StreamSegments
 
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
@@ -37,6 +39,9 @@ ERASED: Final = "(erased)"
 MERGE_FROM: Final = 30  # small segments of one queue and hour
 MAX_MERGED: Final = 500  # segments in one transaction
 MAX_RESTARTS: Final = 20  # of a search, because segments were merged or trimmed meanwhile
+MAX_CLOCK_SKEW: Final = 300.0  # seconds by which a consumer's clock may be behind a publisher's
+MAX_DECIDING: Final = 10  # attempts that are read to learn how an event has ended
+SEGMENTS_AT_ONCE: Final = 20
 
 _EXCEPTION: Final = re.compile(r"([\w.]+\.)?([A-Z]\w*[a-z0-9]|[A-Z]+)[A-Z]\w+|Exception|Error", re.ASCII)
 
@@ -107,6 +112,12 @@ class HistoryStore:
                 return found if self.keeps_details else [_revealed(each, stored, value) for each in found]
         raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
 
+    def last_attempt(self, queue: str, event_id: str) -> RecordedAttempt | None:
+        """Returns the attempt that decides how an event stands. It reads only what was recorded since the id was
+        made."""
+        since = (created(event_id) or 0.0) - MAX_CLOCK_SKEW
+        return deciding(self.find(id=event_id, queues=[queue], since=since, limit=MAX_DECIDING))
+
     def gaps(self, queues: Collection[str] | None = None, since: float = 0.0) -> list[Gap]:
         """Returns the times after ``since`` for which attempts of these queues may be missing, oldest first."""
         now = time.time()
@@ -152,6 +163,13 @@ class HistoryStore:
     def size(self) -> int:
         """Returns the bytes that the history takes."""
         return self._tables.size()
+
+    def add(self, attempts: Sequence[RecordedAttempt]) -> None:
+        """Stores attempts at once, for a process that has no ``Recorder``."""
+        segments = [] if self.options.url == HISTORY_OFF else self.pack(attempts)
+        for start in range(0, len(segments), SEGMENTS_AT_ONCE):
+            now = time.time()
+            self.append(segments[start : start + SEGMENTS_AT_ONCE], [GapRow(new_id(), now, now, "", "")])
 
     # For the recorder
 
@@ -237,7 +255,8 @@ class HistoryStore:
 
 def store_of(broker: Broker) -> HistoryStore:
     """Returns the history of this broker's consumers, where the settings say that it is. Raises SettingsError."""
-    return _cached_store(broker, settings().history_options)
+    is_test = current().test_relay is not None
+    return _cached_store(broker, HistoryOptions() if is_test else settings().history_options)
 
 
 _cached_store: Final = lru_cache(maxsize=4)(HistoryStore)  # a store may have loaded a stream
@@ -273,19 +292,24 @@ def _bare(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
 def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
     if not attempt.has_details:
         return attempt
-    # Postroom writes the reasons for an interruption. Any other error may quote the payload after its type.
-    kind = attempt.error.partition(":")[0]
-    is_ours = attempt.outcome == "interrupted" or kind.startswith("its executor ")
-    is_type = attempt.outcome in ("failed", "buried") and _EXCEPTION.fullmatch(kind)
-    bare = _bare(attempt, kind if is_ours or is_type else "")
+    bare = _bare(attempt, _concealed_error(attempt))
     bare.fields = {path: [_digest(value) for value in values] for path, values in attempt.fields.items()}
     bare.step, bare.timeline = attempt.step, tuple(map(_concealed_step, attempt.timeline))
     return bare
 
 
+def _concealed_error(attempt: RecordedAttempt) -> str:
+    """Returns the part of an attempt's error that cannot quote the payload."""
+    if attempt.outcome == "interrupted" or attempt.final == Outcome.CANCELLED:  # Postroom has written it.
+        return attempt.error
+    info = ErrorInfo.from_stored(attempt.error)
+    is_exception = attempt.outcome in ("failed", "buried") and _EXCEPTION.fullmatch(info.type)
+    return info.without_details() if is_exception or not info.type else ""
+
+
 def _concealed_step(step: RecordedStep) -> RecordedStep:
-    kind = step.error.partition(":")[0]
-    error = kind if _EXCEPTION.fullmatch(kind) else ""
+    error_type = ErrorInfo.from_stored(step.error).type
+    error = error_type if _EXCEPTION.fullmatch(error_type) else ""
     return structs.replace(step, error=error, parts=tuple(map(_concealed_step, step.parts)))
 
 

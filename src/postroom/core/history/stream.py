@@ -7,12 +7,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.threads import new_lock, on_new_loop
+from postroom.base.system.threads import new_lock
 from postroom.base.wire.message import Message
 from postroom.base.wire.stream import RECENT_SUFFIX, Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import BEGAN, GapRow, Segment, bucket_of
-from postroom.brokers.stream_range import read_to
 from postroom.errors import BrokerError, PublishError
 
 STREAM: Final = "history" + RECENT_SUFFIX
@@ -20,7 +19,8 @@ STREAM: Final = "history" + RECENT_SUFFIX
 MAX_LOADED: Final = 100_000_000  # bytes that a reader keeps
 LOAD_SECONDS: Final = 3.0  # for which a reader loads ever older entries, before it answers with those that it has
 FRESH_SECONDS: Final = 0.2  # for which a reader does not look for new entries, so that one search looks once
-PAGE: Final = 5000  # entries
+FIRST_PAGE: Final = 100  # entries. Each older page is twice as large, up to PAGE
+PAGE: Final = 5000
 TIMEOUT: Final = 5.0
 
 
@@ -52,7 +52,7 @@ class StreamSegments:
 
     def candidates(self, key: bytes | None, since: float, until: float) -> list[tuple[int, str, float]]:
         with self._lock:
-            self._load()
+            self._load(since)
             bucket = 0 if key is None else bucket_of(key)
             return [
                 (id, each.queue, each.last)
@@ -94,45 +94,49 @@ class StreamSegments:
         self._oldest = 0  # the offset from which entries are loaded, or 0 if there are no older ones
         self._newest: Entry | None = None
         self._fresh_until = 0.0
+        self._load_until = 0.0
 
-    def _load(self) -> None:
-        if time.monotonic() < self._fresh_until:
-            return
-        newest = self._broker.newest(STREAM)
+    def _load(self, since: float = 0.0) -> None:
+        """Loads the new entries, and older ones until those after the time ``since`` are complete."""
+        is_stale = time.monotonic() >= self._fresh_until
         try:
-            on_new_loop(lambda: self._load_around(newest), "postroom-history")
+            if is_stale:
+                self._load_new()
+                self._load_until = time.monotonic() + LOAD_SECONDS
+            while self._began > since and self._may_load_older():
+                self._load_older()
         except BrokerError:
             self._forget()
             raise
-        self._fresh_until = time.monotonic() + FRESH_SECONDS
+        if is_stale:
+            self._fresh_until = time.monotonic() + FRESH_SECONDS
 
-    async def _load_around(self, newest: Entry) -> None:
-        deadline = time.monotonic() + LOAD_SECONDS
-        known = self._newest
-        if known is not None and self._bytes < MAX_LOADED and known.offset > newest.offset - PAGE:
-            entries = await self._read(min(known.offset, newest.offset), newest.offset, True)
-            if any((each.offset, each.message.id) == (known.offset, known.message.id) for each in entries):
-                self._add(entries)
-            else:  # the stream was replaced
-                known = None
-        else:
-            known = None
-        if known is None:
-            self._forget()
-            self._oldest = max(0, newest.offset - PAGE)
-            entries = await self._read(self._oldest, newest.offset, True)
-            self._add(entries)
-        self._newest = entries[-1]
-        while self._oldest and self._bytes < MAX_LOADED / 2 and time.monotonic() < deadline:
-            start = max(0, self._oldest - PAGE)
-            entries = await self._read(start, self._oldest, False)
-            self._add(entries)
-            self._oldest = start if entries[0].offset < self._oldest else 0
-
-    async def _read(self, start: int, end: int, and_newer: bool) -> list[Entry]:
+    def _load_new(self) -> None:
+        newest, known = self._broker.newest(STREAM), self._newest
         entries: list[Entry] = []
-        linger = 0.02 if and_newer else 0.0  # RabbitMQ's newest entry is the first of its last chunk
-        await read_to(self._broker.reader(STREAM, start), STREAM, end, entries.extend, linger)
+        if known is not None and self._bytes < MAX_LOADED and known.offset > newest.offset - PAGE:
+            entries = self._read(min(known.offset, newest.offset), newest.offset)
+        if known is None or not any(
+            (entry.offset, entry.message.id) == (known.offset, known.message.id) for entry in entries
+        ):
+            self._forget()  # This is the first read, or the stream was replaced.
+            self._oldest = max(0, newest.offset - FIRST_PAGE)
+            entries = self._read(self._oldest, newest.offset)
+        self._add(entries)
+        self._newest = entries[-1]
+
+    def _may_load_older(self) -> bool:
+        return self._oldest > 0 and self._bytes < MAX_LOADED / 2 and time.monotonic() < self._load_until
+
+    def _load_older(self) -> None:
+        start = max(0, self._oldest - min(PAGE, max(FIRST_PAGE, len(self._writes))))
+        entries = self._read(start, self._oldest)
+        self._add(entries)
+        self._oldest = start if entries[0].offset < self._oldest else 0
+
+    def _read(self, start: int, end: int) -> list[Entry]:
+        entries: list[Entry] = []
+        self._broker.read_range(STREAM, start, 0.0, end, entries.extend)
         return entries
 
     def _add(self, entries: Sequence[Entry]) -> None:

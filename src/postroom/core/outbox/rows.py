@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -12,6 +13,8 @@ from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import OUTBOX
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.transactions import Transactions
+from postroom.core.queues.deleted_events import report_if_deleted
+from postroom.core.runtime.runtime import broker as current_broker
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError
 
@@ -104,11 +107,27 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
     outbox, which is relayed after the event's own row. Returns whether the outbox was used."""
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     transaction.written.append(described_cancellation(queue, event_id))
-    if broker is not None and broker.cancel(transaction.place, transaction.execute, queue, event_id, running):
+    found = (
+        None if broker is None else broker.cancel(transaction.place, transaction.execute, queue, event_id, running)
+    )
+    if found:
+        transaction.wakes.append(partial(_report_deletion, queue, event_id, running))
+    if found is not None:
         return False
     meta = _encode(Meta(event_id, cancel=True, running=running))
     _insert_rows(transaction, queue, (queue, time.time(), meta, b""))
     return True
+
+
+def _report_deletion(queue: str, event_id: str, running: bool) -> None:
+    """Reports a cancellation after its transaction, without blocking an event loop."""
+    import asyncio
+
+    report = partial(report_if_deleted, current_broker(), queue, event_id, running)
+    if (loop := asyncio._get_running_loop()) is None:
+        report()
+    else:
+        loop.run_in_executor(None, report)
 
 
 def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) -> None:

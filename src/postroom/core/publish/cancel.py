@@ -1,11 +1,13 @@
-"""``cancel_event``, which cancels a published event."""
+"""Cancels events, for ``cancel_event``, commands and the dashboard."""
 
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from postroom.base.wire.message import id_for_job, may_be_id
+from postroom.base.wire.states import CancelOutcome
 from postroom.core.queues import registry
+from postroom.core.queues.deleted_events import cancel_now, extension_names
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
@@ -47,14 +49,9 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     if not may_be_id(declared.name, event_id):
         return False
     request = CancelRequest(declared.name, id_for_job(declared.job, event_id), running, connection, declared.job)
-    assignment = registry.find_assignment(declared.name)
-    names = current().extensions.stateful + (() if assignment is None else assignment.extensions)
-    cancel: Callable[[], bool | None] = partial(_cancel, request)
-    for extension in reversed(current().extensions.select(Extension.cancel, names)):
-        cancel = partial(extension.cancel, request, cancel)
     if connection is None and (database := current().database) is not None and database.can_wait():
-        return database.call_blocking(database.for_thread(cancel))
-    return cancel()
+        return database.call_blocking(database.for_thread(partial(cancel, request))).answer
+    return cancel(request).answer
 
 
 @joins_at_call
@@ -62,15 +59,31 @@ async def acancel_event(
     queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None
 ) -> bool | None:
     """Cancels like ``cancel_event``, with the connections of ``aqueue_json_publish``."""
-    return await in_thread(lambda its: cancel_event(queue, event_id, running=running, connection=its), connection)
+    return await in_thread(
+        lambda joined: cancel_event(queue, event_id, running=running, connection=joined), connection
+    )
 
 
-def _cancel(request: CancelRequest) -> bool | None:
+def cancel(request: CancelRequest) -> CancelOutcome:
+    """Cancels an event, with whatever its extensions do for that."""
+    proceed: Callable[[], CancelOutcome] = partial(_delete, request)
+    for extension in reversed(current().extensions.select(Extension.cancel, extension_names(request.queue))):
+        proceed = partial(extension.cancel, request, proceed)
+    return proceed()
+
+
+def _delete(request: CancelRequest) -> CancelOutcome:
     queue, event_id, running = request.queue, request.event_id, request.running
     if request.connection is not None:
         from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this
         from postroom.core.outbox.rows import insert_cancellation
 
-        join_transaction(request.connection, lambda its: insert_cancellation(its, queue, event_id, running))
-        return None
-    return (current().database or broker()).cancel(queue, event_id, running)
+        join_transaction(
+            request.connection, lambda transaction: insert_cancellation(transaction, queue, event_id, running)
+        )
+        return CancelOutcome.DEFERRED
+    if request.broker is None and (database := current().database) is not None:
+        return database.cancel(queue, event_id, running)
+    if request.erasure is not None and request.erasure.value.in_text(event_id):
+        return request.erasure.broker.cancel(queue, event_id, running)  # A report would store the id.
+    return cancel_now(request.broker or broker(), queue, event_id, running)

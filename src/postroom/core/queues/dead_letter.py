@@ -9,7 +9,8 @@ from msgspec import structs
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.letter import Letter, letter
-from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.message import Headers
+from postroom.core.runtime.ending import Ending, Interest
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
@@ -85,13 +86,17 @@ class _BurialListener(Extension):
     def __init__(self, function: OnBuried) -> None:
         self._function = function
 
-    def on_buried(self, queue: str, message: Message) -> None:
+    def interest(self, queue: str) -> Interest:
+        return Interest.DEAD_LETTERS
+
+    def on_ended(self, ending: Ending) -> None:
+        message = ending.message
         headers = message.headers
         own = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
         known = structs.asdict(letter(message, headers))
         traceback = h.text(headers, h.TRACEBACK)
         returned = self._function(
-            DeadLetter(**known, queue=queue, body=message.body, headers=own, traceback=traceback)
+            DeadLetter(**known, queue=ending.queue, body=message.body, headers=own, traceback=traceback)
         )
         if inspect.isawaitable(returned):
             from postroom.core.runtime.worker_loop import (

@@ -11,6 +11,7 @@ from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.outbox.database import MAX_WINDOW_BYTES, OutboxDatabase
 from postroom.core.outbox.rows import Row
 from postroom.core.publish.publish import deliver
+from postroom.core.queues.deleted_events import cancel_now
 from postroom.core.runtime.runtime import broker, publish_timeout
 from postroom.errors import BrokerError, OutboxError, PostroomError, PublishError, Unsupported
 
@@ -79,7 +80,7 @@ def publish_rows(database: OutboxDatabase, rows: list[Row]) -> tuple[int, Broker
 def _cancel(rows: list[Row]) -> None:
     for row in rows:
         try:
-            broker().cancel(row.queue, row.message.id, row.meta.running)
+            cancel_now(broker(), row.queue, row.message.id, row.meta.running)
         except Unsupported as error:  # a retry cannot help, and would block the later rows
             log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
 

@@ -8,8 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.core.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
 from postroom.core.publish.publish import deliver, publish_now, surrounded
+from postroom.core.queues.deleted_events import cancel_now
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import broker, publish_timeout
 from postroom.errors import BrokerError, NotPublished
@@ -30,7 +32,7 @@ class QueueOperation(ABC):
 
     @staticmethod
     def cancellation(queue: str, event_id: str, running: bool) -> "QueueOperation":
-        """Returns the operation that cancels an event as ``Broker.cancel`` does."""
+        """Returns the operation that cancels an event as ``cancel_now`` does."""
         return _Cancellation(queue, event_id, running)
 
     @abstractmethod
@@ -38,7 +40,7 @@ class QueueOperation(ABC):
         """Names the operation for a log line or an error."""
 
     @abstractmethod
-    def run(self) -> bool | None:
+    def run(self) -> CancelOutcome | None:
         """Carries the operation out at once, after waiting for the queue's events that this process has committed to
         an outbox. Returns the answer to a cancellation. If those events are not published in time, a publish raises
         NotPublished, and a cancellation BrokerError."""
@@ -52,7 +54,7 @@ class QueueOperation(ABC):
         """Calls ``add``, which writes or holds the operation, inside the extensions' hooks for it."""
         add()
 
-    def release(self) -> bool | None:
+    def release(self) -> CancelOutcome | None:
         """Carries the operation out at once like ``run``, without the hooks that ``join`` has called already."""
         return self.run()
 
@@ -110,13 +112,13 @@ class _Cancellation(QueueOperation):
     def describe(self) -> str:
         return described_cancellation(self.queue, self._event_id)
 
-    def run(self) -> bool | None:
+    def run(self) -> CancelOutcome:
         if not background_relay.of_process.settle(self.queue, publish_timeout()):
             raise BrokerError(
                 f"{self.queue}: {self._event_id} cannot be cancelled now, because events of this queue still wait in "
                 "the outbox: try again, or cancel it in a transaction"
             )
-        return broker().cancel(self.queue, self._event_id, self._running)
+        return cancel_now(broker(), self.queue, self._event_id, self._running)
 
     def write(self, transaction: Transaction) -> bool:
         return insert_cancellation(transaction, self.queue, self._event_id, self._running)

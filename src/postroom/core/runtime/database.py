@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.interface.storage import ResultsTable
 
 if TYPE_CHECKING:  # ``import postroom`` does without it
@@ -72,8 +73,8 @@ class ApplicationDatabase(Protocol):
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         """Publishes as part of the calling task's transaction, without blocking the event loop."""
 
-    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
+    def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
+        """Cancels an event at once, or in a transaction at the commit."""
 
     def in_transaction(self) -> bool:
         """Returns whether a publish or a cancellation on this thread would wait for a commit."""

@@ -21,7 +21,7 @@ class Erasure:
         self.left: list[str] = []
         """A sentence for each place that may still have the value."""
         self.kept: defaultdict[str, set[str]] = defaultdict(set)
-        """The ids of the matching events, by queue, that ``Extension.erase_event`` has left for ``erase``."""
+        """The ids of the matching events, by queue, that ``Extension.cancel`` has left for ``erase``."""
 
     @contextmanager
     def place(self, name: str) -> Iterator[None]:

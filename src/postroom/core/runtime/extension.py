@@ -7,10 +7,11 @@ An extension overrides the hooks that it needs, and the core calls no others. On
     ├── wrap                        the composed handlers, and within them the worker
     │   └── around_thread           if an async worker hands a call to a thread
     ├── on_result                   if somebody waits for what the worker has returned
-    └── on_failure                  if any of the above has raised
+    ├── on_failure                  if any of the above has raised
+    └── on_ended                    if the event is dropped because of that
 
     around_burial                   later, in a process that runs no workers
-    └── record_ending, on_crash, on_buried
+    └── on_ended
 
 Where several extensions surround something, the first one is the outermost. ``extensions`` defines their order.
 """
@@ -25,9 +26,11 @@ from msgspec import Struct
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
 
 from .attempt import Attempt
+from .ending import Ending, Interest
 
 if TYPE_CHECKING:
     from postroom.base.finding import Finding  # a process that only publishes does not need these
@@ -41,13 +44,17 @@ Handler = Callable[[Attempt], Any]
 
 
 class CancelRequest(Struct, frozen=True):
-    """The arguments of a call to ``cancel_event``. ``job`` is set if it has named one job of a shared queue."""
+    """A request to cancel an event. ``job`` is set if the caller has named one job of a shared queue. A command or
+    the dashboard gives its ``broker``: such a request joins no transaction. ``erasure`` is set for ``postroom
+    erase``."""
 
     queue: str
     event_id: str
-    running: bool
-    connection: Any
+    running: bool = False
+    connection: Any = None
     job: str = ""
+    broker: Broker | None = None
+    erasure: "Erasure | None" = None
 
 
 class PlannedSchedule(Struct):
@@ -86,7 +93,7 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     records_starts: bool = False
     """The broker records each start. An event that may have started, and has no outcome, always gets the header
     ``CRASHES``, so that its worker can decide whether to run it again. It is never quarantined. An event that
-    is cancelled or buried, and not by its worker's own ``Drop`` or ``Bury``, is passed to ``record_ending`` first."""
+    is cancelled or buried, and not by its worker's own ``Drop`` or ``Bury``, is passed to ``on_ended`` first."""
     handles_last_crash: bool = False
     """An event that a crash would bury is delivered once more, with the header ``EXHAUSTED``, so that its worker can
     handle the failure. It is buried if that delivery crashes too."""
@@ -115,9 +122,8 @@ class Extension:
         """Returns a context manager that surrounds a publish. It may add headers to the messages."""
         return nullcontext()
 
-    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-        """Wraps ``cancel_event``, and returns its answer. ``proceed`` cancels the event in the broker, and returns
-        the answer so far."""
+    def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
+        """Wraps a cancellation that needs more than the deletion of the event, which is what ``proceed`` does."""
         return proceed()
 
     # In a process that runs workers
@@ -200,24 +206,18 @@ class Extension:
     def maintain(self, queue: str) -> None:
         """Does periodic housekeeping for a queue. Called about once a second, on a thread that runs no worker."""
 
-    # When an event becomes a dead letter. The message has the dead letter's headers.
+    # When an event ends without a result
+
+    def interest(self, queue: str) -> Interest:
+        """Returns for which endings of the queue's events ``on_ended`` is called."""
+        return Interest.ALL
+
+    def on_ended(self, ending: Ending) -> None:
+        """Reacts to the end of an event, whoever has ended it. It may be called twice for one event."""
 
     def around_burial(self) -> AbstractContextManager[object]:
-        """Returns a context manager that surrounds each call of the following three hooks."""
+        """Returns a context manager that surrounds ``on_ended`` in a consumer's process that runs no workers."""
         return nullcontext()
-
-    def on_crash(self, queue: str, message: Message) -> None:
-        """Reacts to an event that is buried because it killed its executor, which could not call ``on_failure``."""
-
-    def record_ending(self, queue: str, message: Message) -> None:
-        """Records how an event with the header ``UNRECORDED`` has ended: see ``QueuePolicy.records_starts``. If this
-        raises, the event stays in its queue, and the call is repeated later."""
-
-    def on_buried(self, queue: str, message: Message) -> None:
-        """Reacts to an event that is about to be stored as a dead letter. It may be called twice for one event.
-
-        If it fails in a built-in extension, the burial is postponed and tried again. In an installed one, the failure
-        is only logged."""
 
     # In commands
 
@@ -230,13 +230,6 @@ class Extension:
         """Returns the queue and the name of each kind of event that is expected, so that its counters exist before
         its first attempt."""
         return ()
-
-    def erase_event(
-        self, erasure: "Erasure", queue: str, event_id: str, proceed: Callable[[], bool | None]
-    ) -> bool | None:
-        """Wraps the cancellation of a waiting event that ``postroom erase`` has found, and returns its answer.
-        ``proceed`` cancels the event in the broker, and returns what ``Broker.cancel`` returns."""
-        return proceed()
 
     def erase(self, erasure: "Erasure") -> None:
         """Counts or erases what this extension has stored with the value. Called after the queues were searched."""

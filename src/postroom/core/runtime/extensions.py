@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from .ending import Interest
 from .extension import Extension, QueuePolicy
 
 
@@ -86,6 +87,17 @@ class Extensions:
         if names or headers:
             found += [self._load(each) for each in self._catalog if each.name in names or each.header in headers]
         return [each for each in found if getattr(type(each), hook.__name__) is not hook]
+
+    def interested(
+        self,
+        queue: str,
+        interests: Container[Interest],
+        names: Collection[str] = (),
+        headers: Container[str | None] = (),
+    ) -> list[Extension]:
+        """Returns the extensions whose ``on_ended`` has one of these interests in the queue."""
+        candidates = self.select(Extension.on_ended, names, headers)
+        return [extension for extension in candidates if extension.interest(queue) in interests]
 
     def policy(self, queue: str, names: Collection[str]) -> QueuePolicy:
         """Returns the queue's policy from the first extension that has one for it, or else the default. ``names``

@@ -5,7 +5,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 
-from postroom.operate.events import audit_entries, audit_retention
+from postroom.operate.events.audit import audit_entries, audit_retention
 
 from .page import answer, page
 from .watch import watch

@@ -9,7 +9,7 @@ from django.http import HttpRequest
 from msgspec import Struct
 
 from postroom.base.formatting import count, span
-from postroom.operate.health import Interval, MetricsReader, percentile
+from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 
 from .groups import Activity, IntervalsOf
 

@@ -13,7 +13,8 @@ from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import Running, WorkerReport
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
-from postroom.operate.health import ALL_QUEUES, AttemptCounts, ListedQueue, MetricsReader
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.metrics import ALL_QUEUES, AttemptCounts, MetricsReader
 
 from .calls import call_of, shown_queue
 from .groups import group_queues

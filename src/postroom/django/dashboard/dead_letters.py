@@ -13,7 +13,7 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
 from postroom.extend import Broker
-from postroom.operate.events import LetterGroup, choose_dead_letters, group_dead_letters
+from postroom.operate.events.dead import LetterGroup, choose_dead_letters, group_dead_letters
 
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits until the dead letters are read."""

@@ -13,7 +13,7 @@ from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
-from postroom.operate.events import (
+from postroom.operate.events.dead import (
     LetterGroup,
     choose_dead_letters,
     drop_dead_letters,

@@ -11,14 +11,10 @@ from postroom.base.formatting import moment
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
-from postroom.operate.events import (
-    SEARCH_ACTIONS,
-    EventStory,
-    SearchQuery,
-    action_applies,
-    error_group_id,
-    event_story,
-)
+from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
+from postroom.operate.events.dead import error_group_id
+from postroom.operate.events.search import SearchQuery
+from postroom.operate.events.story import EventStory, event_story
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page

@@ -11,9 +11,11 @@ from postroom.base.formatting import clipped, first_line, payload
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message
-from postroom.operate.events import SearchHit, dead_letter_details
+from postroom.operate.events.dead import dead_letter_details
+from postroom.operate.events.search import SearchHit
 
 from .calls import call_of
 from .words import state_of
@@ -54,8 +56,8 @@ def error_text(error: str, payloads: bool) -> str:
     """Returns an error's first line, or at most its type if the user may not see payloads."""
     if payloads:
         return first_line(raised(error))
-    kind, colon, _ = raised(error).partition(": ")
-    return kind if colon and kind.replace(".", "_").isidentifier() and kind.rpartition(".")[2][:1].isupper() else ""
+    info = ErrorInfo.from_stored(raised(error))
+    return info.type if info.message and info.type.rpartition(".")[2][:1].isupper() else ""
 
 
 def whole_payload(body: bytes) -> str:

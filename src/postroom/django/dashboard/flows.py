@@ -11,30 +11,30 @@ from msgspec import structs
 from postroom.base.policy.error_groups import failed_step, in_step, raised
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.states import CancelOutcome
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow, notify_flow
-from postroom.operate import require_queue
-from postroom.operate.events import (
-    UNFINISHED_FLOW_STATES,
-    Flow,
+from postroom.operate.events.cancel import cancel_waiting_event
+from postroom.operate.events.dead import choose_dead_letters, error_group_id, requeue_dead_letters
+from postroom.operate.events.flow_details import (
     FlowDetails,
     FlowStep,
-    cancel_waiting_event,
-    choose_dead_letters,
-    count_flows,
-    error_group_id,
-    find_flow,
     flow_start_event,
     flow_start_events,
-    flows_by_state,
     inspect_flow,
-    requeue_dead_letters,
-    retry_delayed_event,
+)
+from postroom.operate.events.flows import (
+    UNFINISHED_FLOW_STATES,
+    Flow,
+    count_flows,
+    find_flow,
+    flows_by_state,
     rewind_to_step,
-    stop_running_event,
     summarize_flow,
 )
+from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
+from postroom.operate.queue_names import require_queue
 
 from .calls import Call, call_of
 from .chart import short_span
@@ -171,7 +171,7 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
         case "stop":
             done = stop_running_event(broker, queue, event)
         case "cancel":
-            done = cancel_waiting_event(broker, queue, event) is not False
+            done = cancel_waiting_event(broker, queue, event) is not CancelOutcome.TOO_LATE
         case "rewind":
             flow = find_flow(broker, queue, event)
             if flow is not None and repr(flow.since) == given.get("version"):

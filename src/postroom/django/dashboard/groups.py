@@ -4,8 +4,9 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from postroom.operate.events import flow_queue_of_signals, steps_queue_of_flow
-from postroom.operate.health import ALL_QUEUES, Interval, ListedQueue
+from postroom.operate.events.flows import flow_queue_of_signals, steps_queue_of_flow
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.metrics import ALL_QUEUES, Interval
 
 IntervalsOf = Callable[[str], list[Interval]]
 """Returns a queue's metrics for some period, as ``MetricsReader.last_hour`` does."""

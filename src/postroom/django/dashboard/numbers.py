@@ -8,8 +8,10 @@ from django.urls import reverse
 from msgspec import Struct
 
 from postroom.base.formatting import UNKNOWN, count
-from postroom.operate.events import steps_queue_of_flow
-from postroom.operate.health import DELAYED_SAMPLE_SIZE, AttemptCounts, ListedQueue
+from postroom.operate.events.flows import steps_queue_of_flow
+from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.metrics import AttemptCounts
 
 from .chart import short_span
 from .groups import Activity, QueueGroup

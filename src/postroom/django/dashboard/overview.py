@@ -7,7 +7,7 @@ from django.http import HttpRequest, HttpResponse
 from postroom.base.formatting import count
 from postroom.base.policy.checks import SEVERITY
 from postroom.base.problem import Problem
-from postroom.operate.health import ALL_QUEUES
+from postroom.operate.health.metrics import ALL_QUEUES
 
 from .chart import charts, period_of
 from .consumers import running_events

@@ -18,7 +18,7 @@ from postroom.base.version import VERSION
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
 from postroom.extend import broker
-from postroom.operate.events import Actor, record_change
+from postroom.operate.events.audit import Actor, record_change
 
 from .without_project import Visitor, render
 

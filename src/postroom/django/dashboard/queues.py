@@ -11,9 +11,11 @@ from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
 from postroom.extend import Broker
-from postroom.operate import require_queue
-from postroom.operate.events import flow_queue_of_signals, purge_queue, steps_queue_of_flow, stop_running_event
-from postroom.operate.health import MetricsReader
+from postroom.operate.events.cancel import purge_queue
+from postroom.operate.events.flows import flow_queue_of_signals, steps_queue_of_flow
+from postroom.operate.events.interventions import stop_running_event
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.queue_names import require_queue
 
 from .chart import Period, charts, period_of
 from .consumers import consumer_rows, failures_by_consumer, running_events

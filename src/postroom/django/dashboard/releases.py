@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from postroom.operate.health import AttemptCounts, MetricsReader
+from postroom.operate.health.metrics import AttemptCounts, MetricsReader
 
 from .chart import short_span
 

@@ -63,6 +63,8 @@ def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]
     if state in (CheckState.FAILING, CheckState.OFTEN_FAILING):
         retry = [] if _has_nothing_to_retry(queue, snapshot) else [link("Retry all …", "action", "retry")]
         return [link("Show failures", "search", outcome="failed"), *retry]
+    if state is CheckState.RETRYING:
+        return [link("Show them", "search", state="delayed")]
     if state in (CheckState.PAUSED, CheckState.OLD_PAUSE):
         resume = Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume")
         return [link("Show who paused it", "audit"), resume]

@@ -15,7 +15,9 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.extend import settings as current_settings
-from postroom.operate.health import ListedQueue, MetricsReader, held_back
+from postroom.operate.health.bottlenecks import held_back
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.metrics import MetricsReader
 
 from .chart import sparkline
 from .groups import QueueGroup, activity_of

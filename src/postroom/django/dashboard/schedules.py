@@ -11,7 +11,8 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.extend import Broker, PlannedSchedule
-from postroom.operate.health import latest_attempt_of_schedule, list_schedules, run_schedule_now
+from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
+from postroom.operate.health.schedule_list import list_schedules, run_schedule_now
 
 from .events import error_text
 from .page import answer, may_change, may_see_payloads, page, record, shown

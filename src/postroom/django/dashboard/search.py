@@ -19,20 +19,17 @@ from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
 from postroom.extend import current
-from postroom.operate import known_queues, require_queue
-from postroom.operate.events import (
+from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies, apply_action, select_events
+from postroom.operate.events.contents import FINGERPRINT_SIZE
+from postroom.operate.events.search import (
     ATTEMPT_OUTCOMES,
-    FINGERPRINT_SIZE,
-    SEARCH_ACTIONS,
     SEARCH_STATES,
     SearchHit,
     SearchQuery,
     SearchResult,
-    action_applies,
-    apply_action,
     search_events,
-    select_events,
 )
+from postroom.operate.queue_names import known_queues, require_queue
 
 from .calls import call_of, shown_queue
 from .events import hit_rows

@@ -8,14 +8,11 @@ from django.shortcuts import redirect
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import safe
-from postroom.operate import require_queue
-from postroom.operate.events import (
-    SearchQuery,
-    cancel_waiting_event,
-    retry_delayed_event,
-    retry_failed_events,
-    search_events,
-)
+from postroom.base.wire.states import CancelOutcome
+from postroom.operate.events.cancel import cancel_waiting_event
+from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
+from postroom.operate.events.search import SearchQuery, search_events
+from postroom.operate.queue_names import require_queue
 
 from .events import hit_rows
 from .page import answer, may_see_payloads, page, record
@@ -39,7 +36,7 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         elif retried := request.POST.get("retry"):
             if retry_delayed_event(broker, queue, retried):
                 record(request, "retry", queue, f"made {safe(retried)} of {queue} due")
-        elif cancel_waiting_event(broker, queue, event) is not False:  # None: it will be dropped on delivery
+        elif cancel_waiting_event(broker, queue, event) is not CancelOutcome.TOO_LATE:
             record(request, "cancel", queue, f"cancelled {safe(event)} of {queue}")
         watch().forget(queue)
         return redirect("postroom:waiting", queue)

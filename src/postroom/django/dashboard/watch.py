@@ -13,15 +13,11 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.errors import PostroomError
 from postroom.extend import Broker
-from postroom.operate import describe_import_error
-from postroom.operate.health import (
-    DelayedCounter,
-    DelayedCounts,
-    MetricsReader,
-    ProblemFinder,
-    QueueListing,
-    list_queues,
-)
+from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
+from postroom.operate.health.listing import QueueListing, list_queues
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.import_application import describe_import_error
 
 from .background import Refreshed
 from .dead_letters import DeadLetters

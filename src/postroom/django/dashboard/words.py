@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING, Final
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.states import EventState
-from postroom.operate.events import is_retry
+from postroom.operate.events.retries import is_retry
 
 if TYPE_CHECKING:
-    from postroom.operate.events import SearchHit
+    from postroom.operate.events.search import SearchHit
 
 _WORDS: Final = {
     "consumed": "succeeded",
@@ -27,6 +27,8 @@ def word(state: str) -> str:
 
 def state_of(hit: "SearchHit") -> str:
     """Returns the word for the state of an event that was found. For a delayed event, it says why the event waits."""
+    if hit.is_cancelled:
+        return "cancelled"
     if hit.state == EventState.DELAYED:
         if hit.attempt > 1 or is_retry(hit.headers, hit.body or b""):
             return "retrying"

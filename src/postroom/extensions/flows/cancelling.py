@@ -8,8 +8,10 @@ from typing import Final
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
+from postroom.base.wire.states import CancelOutcome
 from postroom.errors import BrokerError, SettingsError
-from postroom.extend import Broker, CancelRequest, broker, current, send_messages
+from postroom.extend import Broker, CancelRequest, Ending, current, send_messages
+from postroom.extend import broker as current_broker
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import NOT_ENDED
 
@@ -18,7 +20,7 @@ from .failure import Failure
 from .machine import Cancel
 from .messages import Cancellation, message_for
 from .record import stored_in
-from .step_key import ID_PREFIX, step_key_of
+from .step_key import step_key_of
 from .store import FlowStore
 
 log = logging.getLogger("postroom")
@@ -27,61 +29,61 @@ TRANSACTION_TIMEOUT: Final = 2.0
 """Seconds for which a cancellation in a transaction waits for the broker, if it has to ask."""
 
 
-def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
+def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
     """Cancels an event, and also its flow if it has one, for ``Extension.cancel``. In a transaction the flow is
     cancelled by a signal that is published at the commit. ``proceed`` cancels the event in the broker."""
+    if request.broker is not None:
+        return cancel(request.broker, request, proceed)
     queue, event_id, database = request.queue, request.event_id, current().database
     if request.connection is None and (database is None or not database.in_transaction()):
-        if not _may_have_flow(queue, event_id):
-            return _cancel_in_broker(broker(), queue, event_id, proceed)
-        return cancel(broker(), queue, event_id, request.running, proceed)
+        return cancel(current_broker(), request, proceed) if _may_have_flow(queue, event_id) else proceed()
     # The cancellation takes effect at the commit, so a worker carries it out.
-    answer = proceed()
+    outcome = proceed()
     if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
         signal = message_for(Cancellation(event_id, request.running, repeat=True))
         send_messages(queue + SIGNALS_SUFFIX, [signal], connection=request.connection)
-    return answer
+    return outcome
 
 
-def cancel(
-    its: Broker, queue: str, event_id: str, running: bool, proceed: Callable[[], bool | None], erasing: bool = False
-) -> bool | None:
-    """Cancels a flow that has begun, and returns False for one that has ended. Otherwise it returns the answer of
-    ``proceed``, which cancels the event in the broker ``its``. With ``running``, an executing flow is interrupted.
-    With ``erasing``, no tombstone is left, because the id itself may be what has to be erased."""
-    results = results_beside(its, queue)
+def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
+    """Cancels a flow that has begun, or else its event by calling ``proceed``. An erasure leaves no tombstone,
+    because the id itself may be what has to be erased."""
+    queue, event_id = request.queue, request.event_id
+    results = results_beside(broker, queue)
     if results is None:
         return proceed()
+    store = FlowStore(queue, broker)
     row = results.one(event_id)
     if row is not None and row.state in NOT_ENDED:
-        return signals.cancel_now(FlowStore(queue, its), event_id, running, stored_in(row))
-    if row is not None and _is_flow(its, queue):
-        return False  # the flow has ended, and an event that is left may still have to pass on its result
-    answer = _cancel_in_broker(its, queue, event_id, proceed)
-    store = FlowStore(queue, its)
-    if answer and not erasing and its.deletes_events and _is_flow(its, queue):
+        return signals.cancel_now(store, event_id, request.running, stored_in(row))
+    if row is not None and _is_flow(broker, queue):
+        return CancelOutcome.TOO_LATE  # An event that is left may still have to pass on the flow's result.
+    outcome = proceed()
+    if outcome is CancelOutcome.TOO_LATE:
+        return outcome
+    if outcome and request.erasure is None and broker.deletes_events and _is_flow(broker, queue):
         store.leave_tombstone(event_id)
-    if answer is not False and (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
+    if (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
-        signal = message_for(Cancellation(event_id, running, repeat=True))
+        signal = message_for(Cancellation(event_id, request.running, repeat=True))
         store.publish(store.signals, lambda: [signal])
         store.apply(event_id, stored_in(row), Cancel(signal.id))  # The flow could end before the signal arrives.
-    return answer
+    return outcome
 
 
-def _is_flow(its: Broker, queue: str) -> bool:
-    return signals.has_flow(queue) or queue + SIGNALS_SUFFIX in its.queues()
+def fail_step(ending: Ending) -> None:
+    """Fails the step that waits for a cancelled event. A child flow that has begun does that when it has ended."""
+    event = ending.message
+    if h.STEP not in event.headers:
+        return
+    key = step_key_of(event.id, event.headers)
+    child = FlowStore(ending.queue, ending.broker).results.one(event.id)
+    if child is None or child.state not in NOT_ENDED:
+        FlowStore(key.queue, ending.broker).fail_item(key, Failure("EventCancelled", "its event was cancelled"))
 
 
-def _cancel_in_broker(its: Broker, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
-    """Cancels the event by calling ``proceed``, and returns its answer. If the broker shows that the cancelled event
-    was a step of a flow, it also fails that step."""
-    found = its.find(queue, event_id) if event_id.startswith(ID_PREFIX) else None
-    answer = proceed()
-    if answer and found is not None and h.STEP in found.headers:
-        key = step_key_of(event_id, found.headers)
-        FlowStore(key.queue, its).fail_item(key, Failure("EventCancelled", "its event was cancelled"))
-    return answer
+def _is_flow(broker: Broker, queue: str) -> bool:
+    return signals.has_flow(queue) or queue + SIGNALS_SUFFIX in broker.queues()
 
 
 def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> bool:
@@ -92,11 +94,12 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
         return signals.has_flow(queue)
 
     def ask() -> bool:
-        results = None if broker().results is None else results_beside(broker(), queue)
+        broker = current_broker()
+        results = None if broker.results is None else results_beside(broker, queue)
         if results is None:
             return False
         row = results.one(event_id)
-        return (row is not None and row.state in NOT_ENDED) or queue + SIGNALS_SUFFIX in broker().queues()
+        return (row is not None and row.state in NOT_ENDED) or queue + SIGNALS_SUFFIX in broker.queues()
 
     try:
         return apart(ask, "postroom-cancel", timeout)

@@ -6,7 +6,8 @@ from functools import partial
 
 from postroom.base.formatting import counted
 from postroom.base.wire.reserved_names import CELERY_RESULTS
-from postroom.extend import Erasure, ResultsTable, SweepAction, current
+from postroom.base.wire.states import CancelOutcome
+from postroom.extend import CancelRequest, Erasure, ResultsTable, SweepAction, current
 from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
 
@@ -14,15 +15,15 @@ from .cancelling import cancel
 from .searched_rows import Kept, in_kept, kept_rows
 
 
-def erase_event(erasure: Erasure, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
-    """Cancels a waiting event that ``postroom erase`` has found, and returns the answer. The event of an unfinished
-    flow is only noted in ``erasure.kept`` and counts as erased, because ``erase`` handles the flow."""
-    own = _own_row(erasure, queue, event_id)
+def erase_event(erasure: Erasure, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
+    """Cancels a waiting event that ``postroom erase`` has found. The event of an unfinished flow is only noted in
+    ``erasure.kept`` and counts as erased, because ``erase`` handles the flow."""
+    own = _own_row(erasure, request.queue, request.event_id)
     if own is None:
-        return cancel(erasure.broker, queue, event_id, False, proceed, erasing=True)
+        return cancel(erasure.broker, request, proceed)
     if own.is_unfinished_flow:
-        erasure.kept[queue].add(event_id)
-        return True
+        erasure.kept[request.queue].add(request.event_id)
+        return CancelOutcome.CANCELLED
     return proceed()
 
 
@@ -53,7 +54,7 @@ def _erase_in(table: ResultsTable, erasure: Erasure, counted_once: set[tuple[str
                 continue
             if flow is not None and flow.state != FlowState.DEAD:
                 # Without its checkpoints, its finished steps would run again.
-                cancel(broker, queue, event, False, partial(broker.cancel, queue, event, False))
+                cancel(broker, CancelRequest(queue, event), partial(broker.cancel, queue, event, False))
                 cancelled += 1
                 continue
             if flow is not None:

@@ -373,7 +373,7 @@ class Execution:
         step.row = self.journal.checkpoint(step.name, StepState.FAILED, step.source.text(), body)
         self._report.step, self._failed_steps[step.name] = "", step.reported_name
         if len(self._caught) < MAX_CAUGHT:
-            self._caught[step.name] = StepFailure(step.reported_name, failure.summary, failure.traceback)
+            self._caught[step.name] = StepFailure(step.reported_name, failure.info, failure.traceback)
             self._report.caught.append(self._caught[step.name])
         if step.row.body == body:  # the cause has the traceback
             self._raise(structs.replace(failure, traceback="").exception(step.name), error)

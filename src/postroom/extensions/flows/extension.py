@@ -1,18 +1,20 @@
 """How flows attach to the core."""
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.signals import Drop
+from postroom.base.system.threads import off_the_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.steps import StepReport
 from postroom.extend import (
     Attempt,
     CancelRequest,
+    Cause,
+    Ending,
     Erasure,
     Extension,
     Handler,
@@ -23,7 +25,6 @@ from postroom.extend import (
 )
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
-from postroom.extensions.results.retrying import off_the_loop
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from . import cancelling, erasing, step_worker
@@ -34,6 +35,9 @@ from .signals import has_flow
 from .step_key import step_key_in
 from .store import FlowStore
 from .timeline import final_timeline
+
+_ERRORS = {Cause.EXPIRED: "Expired", Cause.ANSWERED: "Failed", Cause.ABORTED: "EventCancelled"}
+"""The ``error`` of the StepFailed that a flow gets."""
 
 
 class Flows(Extension):
@@ -70,7 +74,7 @@ class Flows(Extension):
             return
         child = FlowStore(queue).load(message.id) if has_flow(queue) else None
         if child is None or (child.state is FlowState.DEAD and child.runner not in ("", token_of(message))):
-            # ``on_failure`` wakes the flow, in case an earlier delivery has died before it could.
+            # ``on_ended`` wakes the flow, in case an earlier delivery has died before it could.
             raise Drop(f"flow {key.flow} of {key.queue} has the result of this step, or no longer waits for it")
 
     async def admit_async(self, queue: str, message: Message) -> None:
@@ -86,38 +90,27 @@ class Flows(Extension):
         if not await step_worker.try_store_result(attempt, result):
             await super().on_result_async(attempt, result)
 
-    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
-        """Ends the flow or fails the step of an event that is discarded, because nothing else would."""
-        if _is_acknowledged(message, failed):
-            failure = Failure(failed.kind.capitalize(), failed.error)
-            is_interrupted = failed.kind is FailureKind.CANCELLED
+    def on_ended(self, ending: Ending) -> None:
+        """Ends the event's flow, and fails the step that waits for the event. A child flow needs both."""
+        queue, event = ending.queue, ending.message
+        if ending.is_by_caller:
+            cancelling.fail_step(ending)
+        elif ending.is_burial:
+            _discard(queue, Buried(event, ending.reason), failure_of_burial(event.headers))
+        elif ending.cause is Cause.INTERRUPTED:
             # The consumer may bury an interrupted event instead, and does so for the dashboard's "stop".
-            arrived = Buried(message, "it was stopped") if is_interrupted else Dropped(message)
-            off_the_loop(partial(_discard, queue, arrived, failure, failed.steps, unless_cancelled=is_interrupted))
+            failure = Failure("Cancelled", ending.reason)
+            _discard(queue, Buried(event, "it was stopped"), failure, ending.steps, unless_cancelled=True)
+        else:
+            _discard(queue, Dropped(event), Failure(_ERRORS.get(ending.cause, "Drop"), ending.reason), ending.steps)
 
-    def on_buried(self, queue: str, message: Message) -> None:
-        """Marks a buried flow as dead, and fails the step of a buried step's event. A child flow needs both."""
-        _discard(queue, Buried(message, h.text(message.headers, h.REASON)), failure_of_burial(message.headers))
-
-    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
+    def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
+        if request.erasure is not None:
+            return erasing.erase_event(request.erasure, request, proceed)
         return cancelling.cancel_event(request, proceed)
-
-    def erase_event(
-        self, erasure: Erasure, queue: str, event_id: str, proceed: Callable[[], bool | None]
-    ) -> bool | None:
-        return erasing.erase_event(erasure, queue, event_id, proceed)
 
     def erase(self, erasure: Erasure) -> None:
         erasing.erase(erasure)
-
-
-def _is_acknowledged(message: Message, failed: FailedAttempt) -> bool:
-    """Returns whether the consumer will neither retry nor bury an event. A request's error is its reply."""
-    if failed.kind.discards or h.REPLY_TO not in message.headers:
-        return failed.kind.discards
-    if failed.kind is FailureKind.RETRY:
-        return time.time() + failed.after >= (h.moment(message.headers, h.DEADLINE) or float("inf"))
-    return failed.kind is not FailureKind.BURY
 
 
 def _discard(

@@ -9,6 +9,7 @@ from postroom.base import exception_text
 from postroom.base.policy.retry_rule import RetryRule, rule_for
 from postroom.base.signals import Bury, Retry, Signal, TimeLimitReached
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers
 from postroom.errors import StepFailed
 
@@ -24,9 +25,12 @@ class Failure(msgspec.Struct, frozen=True):
     traceback: str = ""
 
     @property
+    def info(self) -> ErrorInfo:
+        return ErrorInfo(self.error, self.text)
+
+    @property
     def summary(self) -> str:
-        """The error's name and its message, in one line."""
-        return f"{self.error}: {self.text}" if self.text else self.error
+        return str(self.info)
 
     def exception(self, step: str) -> StepFailed:
         """Returns the exception that is raised in the flow's function."""
@@ -49,8 +53,8 @@ def failure_of(error: BaseException) -> Failure:
     """Returns the stored form of an exception. For a ``Bury`` with a cause, it describes the cause."""
     if isinstance(error, Bury) and error.__cause__ is not None:
         error = error.__cause__
-    name, _, text = exception_text.sentence(error).partition(": ")
-    return Failure(name, text, exception_text.of_worker(error))
+    info = exception_text.info(error)
+    return Failure(info.type, info.message, exception_text.of_worker(error))
 
 
 def is_last(
@@ -84,5 +88,5 @@ def failure_of_burial(headers: Headers) -> Failure:
     last_error = h.text(headers, h.LAST_ERROR) or h.text(headers, h.REASON)
     if h.has_just_timed_out(headers):
         return Failure(TimeLimitReached.__name__, last_error)
-    error, _, text = last_error.partition(": ")
-    return Failure(error, text, h.text(headers, h.TRACEBACK))
+    info = ErrorInfo.from_stored(last_error)
+    return Failure(info.type or info.message, info.message if info.type else "", h.text(headers, h.TRACEBACK))

@@ -10,6 +10,7 @@ from postroom.base.signals import Retry
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
+from postroom.base.wire.states import CancelOutcome
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extend import (
     Cancelling,
@@ -251,13 +252,13 @@ def is_executing(store: FlowStore, flow: str) -> bool:
     return store.call(lambda: store.broker.shows_in_hand(store.queue, flow)) if held is None else held.running
 
 
-def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> bool | None:
-    """Cancels a flow that has begun, for ``cancel_event``. Returns whether this call has cancelled it, or None if the
+def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> CancelOutcome:
+    """Cancels a flow that has begun, for ``cancel_event``. The outcome is ``DEFERRED`` if the
     flow is executing and is not interrupted: it may be in its last step, and then ends normally."""
     # A flow that is cancelled but has not noticed it yet can still be interrupted.
     escalates = running and stored.state is FlowState.RUNNING and not stored.record.cancelled_at
     if stored.state in (*ENDED, FlowState.DEAD) or (stored.record.cancellation and not escalates):
-        return False
+        return CancelOutcome.TOO_LATE
     goes_on = stored.state is FlowState.RUNNING and not running and is_executing(store, flow)
     # The signal comes first, so that a worker completes the cancellation if this process dies. It also does the
     # interrupting, which must not happen twice.
@@ -267,11 +268,12 @@ def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> bo
     store.publish(store.signals, lambda: [event])
     after, _ = store.apply(flow, stored, Cancel(event.id))
     if after is None or after.state in ENDED:
-        return after is not None and after.state is FlowState.CANCELLED
+        is_cancelled = after is not None and after.state is FlowState.CANCELLED
+        return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE
     suspension = after.record.suspension
     if suspension.items and after.record.cancelled_at == suspension.operation:
         store.abandon(flow, suspension.operation)
     if after.record.cancellation != event.id and not escalates:
-        return False
+        return CancelOutcome.TOO_LATE
     has_resumed = after.state is FlowState.RUNNING and after.record.lease != stored.record.lease
-    return None if goes_on or has_resumed else True
+    return CancelOutcome.DEFERRED if goes_on or has_resumed else CancelOutcome.CANCELLED

@@ -167,7 +167,7 @@ def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
     if isinstance(value, Failure):
         store.fail_item(key, value)
         report = attempt.steps = attempt.steps or StepReport(reported_name(key.step))
-        report.caught.append(StepFailure(report.step, value.summary, value.traceback))
+        report.caught.append(StepFailure(report.step, value.info, value.traceback))
     elif isinstance(value, Finished):
         store.store_item(key, StepState.DONE, value.shape, value.body)
     else:  # The worker of another queue returns plain JSON.

@@ -4,15 +4,10 @@ import re
 import time
 from typing import Final
 
-import msgspec
-
-from postroom.base.wire.stream import STREAM_SUFFIX
 from postroom.extend import ResultsTable
-from postroom.extensions.results.results import DEFAULT_RETENTION, Results
-from postroom.extensions.results.states import ResultState
+from postroom.extensions.results.documents import Documents
+from postroom.extensions.results.results import DEFAULT_RETENTION
 
-WAITS: Final = "waits" + STREAM_SUFFIX
-"""The key in ``results``, which has a row for each queue of flows. No queue can have such a name."""
 MAX_KINDS: Final = 30
 MAX_SAMPLES: Final = 50
 AT_ONCE: Final = 20
@@ -38,11 +33,13 @@ def sample(table: ResultsTable, queue: str, step: str, seconds: float) -> None:
     _stored[queue] = number + 1, time.monotonic()
     waits, kind = samples(table, queue), kind_of(step)
     waits[kind] = [*waits.pop(kind, []), round(seconds, 2)][-MAX_SAMPLES:]
-    body = msgspec.json.encode(dict(list(waits.items())[-MAX_KINDS:]))
-    Results(table, WAITS).set_own(queue, ResultState.DONE, "", body, DEFAULT_RETENTION)
+    _documents(table).set(queue, dict(list(waits.items())[-MAX_KINDS:]), retention=DEFAULT_RETENTION)
 
 
 def samples(table: ResultsTable, queue: str) -> dict[str, list[float]]:
     """Returns the seconds of a queue's latest finished waits, by their kind."""
-    row = Results(table, WAITS).one(queue)
-    return {} if row is None else msgspec.json.decode(row.body, type=dict[str, list[float]])
+    return _documents(table).get(queue) or {}
+
+
+def _documents(table: ResultsTable) -> Documents[dict[str, list[float]]]:
+    return Documents(table, "waits", dict[str, list[float]])

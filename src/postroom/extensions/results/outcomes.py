@@ -9,18 +9,20 @@ from typing import Any, Final
 
 import msgspec
 
-from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message, job_in_id
 from postroom.base.wire.reply import MAX_REPLY_BYTES
+from postroom.base.wire.states import Outcome
 from postroom.base.wire.values import ANY, ValueType
-from postroom.errors import DeclarationError
+from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import (
     Assignment,
     Attempt,
-    CancelRequest,
+    Broker,
+    Cause,
+    Ending,
     Extension,
     Handler,
     assignments,
@@ -29,10 +31,10 @@ from postroom.extend import (
     find_assignment,
 )
 
-from .discarded import note_discarded
-from .results import Row, results, results_beside
-from .retrying import off_the_loop, retrying_results
+from .results import results, results_beside
+from .retrying import retrying_results
 from .states import NOT_KEPT, ResultState
+from .stored_outcome import SOURCES, StoredOutcome
 
 log = logging.getLogger("postroom")
 
@@ -40,11 +42,7 @@ _NEVER: Final = 0.0
 _ALWAYS: Final = 1e18
 """Times before and after every outcome, in seconds since the epoch."""
 
-_DISCARDED: Final = {
-    FailureKind.DROP: "it was dropped: {}",
-    FailureKind.CANCELLED: "it was cancelled while it ran",
-    FailureKind.EXPIRED: "{}",
-}
+_REASONS: Final = {Cause.DROPPED: "it was dropped: {}", Cause.INTERRUPTED: "it was cancelled while it ran"}
 
 
 def retention(queue: str, job: str) -> float:
@@ -60,17 +58,13 @@ def kept_for(queue: str) -> bool:
     return assignment is not None and (assignment.options.keep_results is not None or has_flow)
 
 
-def outcome(queue: str, event_id: str) -> Row | None:
-    """Returns an event's own row, whose state is a ``ResultState`` or a ``FlowState``. None if it has no row."""
+def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome | None:
+    """Returns what an event's own row says, or None if it has none."""
     if find_assignment(queue) is not None and not kept_for(queue):
         return None
-    stored = results_beside(broker(), queue)
-    return None if stored is None else stored.one(event_id)
-
-
-def why_not_kept(row: Row) -> str:
-    """Returns why the row of an event that is done lacks its result, or an empty string."""
-    return row.source if row.source.startswith(NOT_KEPT) else ""
+    stored = results_beside(broker, queue)
+    row = None if stored is None else stored.one(event_id)
+    return None if row is None else StoredOutcome.of(queue, row)
 
 
 class KeptResults(Extension):
@@ -104,27 +98,47 @@ class KeptResults(Extension):
 
         return keep_async if inspect.iscoroutinefunction(handler) else keep
 
-    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-        answer = proceed()
-        queue, job = request.queue, request.job or job_in_id(request.event_id)
-        if answer and (seconds := retention(queue, job)):
-            until = _NEVER if _skips_duplicates(queue, job) else _ALWAYS
-            note_discarded(queue, request.event_id, "it was cancelled", seconds, until)
-        return answer
-
-    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
-        job = h.name_of(message.headers)
-        if failed.kind in _DISCARDED and (seconds := retention(queue, job)):
-            reason = _DISCARDED[failed.kind].format(failed.error)
-            # An outcome from after the publish may be this event's own, if it has been delivered twice.
-            until = _NEVER if _skips_duplicates(queue, job) or h.CANCELS in message.headers else message.published
-            off_the_loop(partial(note_discarded, queue, message.id, reason, seconds, until))
-
-    def on_buried(self, queue: str, message: Message) -> None:
-        reason = msgspec.json.encode(h.text(message.headers, h.REASON))
-        died = h.moment(message.headers, h.DIED) or time.time()
-        if seconds := retention(queue, h.name_of(message.headers)):
+    def on_ended(self, ending: Ending) -> None:
+        """Stores why the event has no result."""
+        queue, message = ending.queue, ending.message
+        job = h.name_of(message.headers) or job_in_id(message.id)
+        seconds = retention(queue, job)
+        if not seconds or ending.cause is Cause.ANSWERED:
+            return
+        if ending.is_burial:
+            died = h.moment(message.headers, h.DIED) or time.time()
+            reason = msgspec.json.encode(ending.reason)
             retrying_results(queue, message.epoch).set_buried(message.id, reason, died, seconds)
+            return
+        if _skips_duplicates(queue, job) or h.CANCELS in message.headers or ending.cause is Cause.MARKED:
+            replaces_until = _NEVER
+        elif ending.cause is Cause.DELETED:
+            replaces_until = _ALWAYS
+        else:  # An outcome from after the publish may be this event's own, if it has been delivered twice.
+            replaces_until = message.published
+        _store_discarded(ending, seconds, replaces_until)
+
+
+def note_skipped(queue: str, message: Message, seconds: float) -> None:
+    """Marks the row of a dead letter as dropped when ``once=True`` skips its event after a requeue. Such an event
+    was buried because its executor died right after the commit."""
+    stored = stored_outcome(broker(), queue, message.id)
+    if stored is not None and stored.outcome is Outcome.FAILED:
+        reason = "it was skipped after a requeue, because it had been consumed or cancelled before"
+        _store_discarded(Ending(broker(), queue, message, Cause.REPLACED, reason), seconds, stored.row.at)
+
+
+def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> None:
+    """Stores why an event has left no dead letter, unless its id has an outcome from after ``replaces_until``. A
+    failure is only logged, because the event is gone in any case."""
+    reason = msgspec.json.encode(_REASONS.get(ending.cause, "{}").format(ending.reason))
+    try:
+        if (stored := results_beside(ending.broker, ending.queue)) is not None:
+            stored.set_discarded(ending.message.id, SOURCES[ending.outcome], reason, replaces_until, seconds)
+    except PostroomError as error:
+        log.warning(
+            "%s %s has ended without a result, which cannot be recorded: %s", ending.queue, ending.message.id, error
+        )
 
 
 def _skips_duplicates(queue: str, job: str) -> bool:

@@ -6,7 +6,6 @@ from typing import Final, TypeVar
 
 from postroom.base.policy.retry import backoff
 from postroom.base.signals import Retry
-from postroom.base.system.threads import apart
 from postroom.errors import BrokerError
 from postroom.extend import Refused, ResultsTable, running
 
@@ -17,7 +16,6 @@ T = TypeVar("T")
 RETRY_TIMEOUT: Final = 60.0
 """Seconds after which the worker gives up, and its event goes back to the queue."""
 REQUEUE_DELAY: Final = 10.0
-STORE_TIMEOUT: Final = 30.0
 
 
 def retry_while_unavailable(act: Callable[[], T]) -> T:
@@ -47,11 +45,3 @@ def retrying_results(queue: str, epoch: str) -> Results:
 
 def retrying(table: ResultsTable) -> ResultsTable:
     return lambda *call: retry_while_unavailable(lambda: table(*call))
-
-
-def off_the_loop(act: Callable[[], T]) -> T:
-    """Returns ``act()``. If an event loop runs on this thread, it calls ``act`` on another one, and waits up to
-    ``STORE_TIMEOUT`` for it."""
-    import asyncio
-
-    return act() if asyncio._get_running_loop() is None else apart(act, "postroom-results", STORE_TIMEOUT)

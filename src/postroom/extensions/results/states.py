@@ -78,6 +78,6 @@ class ResultState(IntEnum):
     DONE = 2
     """``body`` is what the worker returned. If that cannot be kept, ``source`` says why: see ``NOT_KEPT``."""
     BURIED = 3
-    """``body`` is the reason of the dead letter. If ``source`` says so, it is why the event was discarded instead."""
+    """``body`` is the reason of the dead letter. With a ``source``, it is why the event was cancelled or dropped."""
     OPEN = 4
     """Only for Celery's tasks, whose ``body`` is always in Celery's format: any state but success."""

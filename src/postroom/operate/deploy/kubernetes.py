@@ -13,7 +13,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import SettingsError
-from postroom.operate.health import SHARED_CONSUMER, kubernetes_label, queues_by_consumer
+from postroom.operate.health.backlog import SHARED_CONSUMER, kubernetes_label, queues_by_consumer
 
 from . import keda
 from .manifest import Manifest, as_yaml, manifest

@@ -1,7 +1,7 @@
 """The scrape job and the alerting rules of Prometheus, with the exporter's unit and a dashboard."""
 
 from postroom.base.policy.checks import CheckState
-from postroom.operate.health import OUTBOX_BOUNDS
+from postroom.operate.health.service_checks import OUTBOX_BOUNDS
 
 from . import grafana
 from .plan import Plan
@@ -25,6 +25,7 @@ _PROBLEMS = {
     CheckState.STOPPING: "its only consumer is stopping",
     CheckState.SLOW: "its worker has become slower",
     CheckState.DROPPED: "its events expire before they run",
+    CheckState.RETRYING: "its worker only ever raises Retry",
     CheckState.OFTEN_FAILING: "a high share of its attempts fails",
     CheckState.OLD_PAUSE: "it has been paused for a long time",
     CheckState.SCHEDULE_LATE: "the schedule is late",

@@ -11,10 +11,9 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
 from postroom.brokers.questions import Unconfirmed
@@ -22,7 +21,8 @@ from postroom.extensions.flows.searched_rows import kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
 
-from . import dead, purge
+from . import dead
+from .cancel import cancel_waiting_event, cancel_waiting_events
 from .contents import mark
 from .search import SearchHit, SearchQuery, SearchResult, flow_mark, search_events
 
@@ -118,15 +118,14 @@ def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 
 
 def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
-    """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows and their steps
-    are cancelled one by one, because they need more than the deletion of an event."""
-    has_flows, number = queue + SIGNALS_SUFFIX in known_queues(broker), 0
-    if not has_flows:
-        number = broker.cancel_many(queue, lambda each: h.STEP not in each.headers and _is_marked(queue, marks, each))
-    rest = _waiting(broker, queue, marks, has_flows) if number < len(marks) else []
-    for event in rest:
-        with suppress(Unconfirmed):
-            number += purge.cancel_waiting_event(broker, queue, event) is not False
+    """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows are cancelled
+    one by one, because they need more than the deletion of an event."""
+    has_flows = queue + SIGNALS_SUFFIX in known_queues(broker)
+    number = 0 if has_flows else cancel_waiting_events(broker, queue, partial(_is_marked, queue, marks))
+    if number < len(marks):
+        for event_id in _waiting(broker, queue, marks, has_flows):
+            with suppress(Unconfirmed):
+                number += cancel_waiting_event(broker, queue, event_id) is not CancelOutcome.TOO_LATE
     return number
 
 

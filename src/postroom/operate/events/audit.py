@@ -11,34 +11,26 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-import msgspec
 from msgspec import Struct, structs
 
-from postroom.base.system.threads import in_background, on_new_loop
+from postroom.base.system.threads import in_background
 from postroom.base.text.matching import Value
 from postroom.base.text.printable import safe
-from postroom.base.wire import stream
-from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.message import new_id
 from postroom.base.wire.stream import STREAM_RETENTION, STREAM_SUFFIX
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.storage import ResultsTable
+from postroom.brokers.typed_stream import Record, Stream
 from postroom.errors import BrokerError
-from postroom.extensions.results.results import MAX_RETENTION, Results
-from postroom.extensions.results.states import ResultState
+from postroom.extensions.results.documents import Documents
+from postroom.extensions.results.results import MAX_RETENTION
 
 log = logging.getLogger("postroom.management")
 
 AUDIT_STREAM: Final = "audit" + STREAM_SUFFIX
-"""The name of the stream, and the key in ``results``. No queue can have such a name."""
-PAUSES: Final = "pauses" + STREAM_SUFFIX
-"""The key in ``results`` of the latest pause of each queue."""
 TIMEOUT: Final = 5.0
 MAX_TEXT_LENGTH: Final = 500
 
-_LATEST: Final = f"""
-SELECT body FROM results WHERE queue = %s AND step = '' AND state = {ResultState.DONE:d} AND at < %s
-AND %s IN ('', source) ORDER BY at DESC LIMIT %s
-"""  # noqa: S608
-_REDACT: Final = "UPDATE results SET body = %s WHERE queue = %s AND event = %s AND body = %s"
 _TEXTS: Final = ("who", "what", "reason")
 
 
@@ -79,11 +71,11 @@ def record_change(broker: Broker, actor: Actor, action: str, queue: str, what: s
 
 def audit_entries(broker: Broker, limit: int, queue: str = "", before: float = 1e18) -> list[AuditEntry]:
     """Returns the latest entries before a time, newest first, of one queue or of all. Raises BrokerError."""
-    if broker.results is None:
-        found = {each.id: each for each, _ in _read_stream(broker) if queue in ("", each.queue) and each.at < before}
-        return sorted(found.values(), key=lambda each: -each.at)[:limit]
-    rows = broker.results(_LATEST, (AUDIT_STREAM, before, queue, limit), False)
-    return [entry for (body,) in rows if (entry := _decoded(bytes(body)))]
+    if broker.results is not None:
+        return _entries(broker.results).latest(limit, queue, before)
+    entries = {record.value.id: record.value for record in _read_stream(broker)}
+    wanted = [entry for entry in entries.values() if queue in ("", entry.queue) and entry.at < before]
+    return sorted(wanted, key=lambda entry: -entry.at)[:limit]
 
 
 def audit_retention(broker: Broker) -> float:
@@ -97,16 +89,19 @@ def latest_pauses(broker: Broker, queues: Collection[str]) -> dict[str, AuditEnt
 
     On RabbitMQ it appends an old pause to the stream again, so the pause stays known while anything looks at it."""
     if broker.results is not None:
-        rows = {queue: Results(broker.results, PAUSES).one(queue) for queue in queues}
-        return {queue: entry for queue, row in rows.items() if row and (entry := _decoded(row.body))}
-    latest: dict[str, tuple[AuditEntry, float]] = {}
-    for entry, appended in sorted(_read_stream(broker), key=lambda each: each[0].at) if queues else ():
-        if entry.queue in queues and entry.action in ("pause", "resume"):
-            latest[entry.queue] = entry, appended
-    for entry, appended in latest.values():
-        if entry.action == "pause" and appended < time.time() - STREAM_RETENTION / 2:
-            _store(broker, entry)
-    return {queue: entry for queue, (entry, _) in latest.items() if entry.action == "pause"}
+        pauses = _pauses(broker.results)
+        return {queue: entry for queue in queues if (entry := pauses.get(queue))}
+    if not queues:
+        return {}
+    latest: dict[str, Record[AuditEntry]] = {}
+    for record in sorted(_read_stream(broker), key=lambda record: record.value.at):
+        if record.value.queue in queues and record.value.action in ("pause", "resume"):
+            latest[record.value.queue] = record
+    paused = [record for record in latest.values() if record.value.action == "pause"]
+    for record in paused:
+        if record.appended < time.time() - STREAM_RETENTION / 2:
+            _store(broker, record.value)
+    return {record.value.queue: record.value for record in paused}
 
 
 def redact(broker: Broker, value: Value, change: bool) -> int:
@@ -117,44 +112,35 @@ def redact(broker: Broker, value: Value, change: bool) -> int:
         texts = {name: value.removed_from(text) for name in _TEXTS if value.in_text(text := getattr(entry, name))}
         number += bool(texts)
         if texts and change and broker.results is not None:
-            before, after = msgspec.json.encode(entry), msgspec.json.encode(structs.replace(entry, **texts))
-            broker.results(_REDACT, (after, AUDIT_STREAM, entry.id, before), True)
-            broker.results(_REDACT, (after, PAUSES, entry.queue, before), True)
+            redacted = structs.replace(entry, **texts)
+            _entries(broker.results).replace(entry.id, entry, redacted)
+            _pauses(broker.results).replace(entry.queue, entry, redacted)
     return number
 
 
 def _store(broker: Broker, entry: AuditEntry) -> None:
-    body = msgspec.json.encode(entry)
     if broker.results is None:
-        broker.publish(AUDIT_STREAM, [Message(new_id(), body, {}, time.time())], 0, TIMEOUT)
+        Stream(broker, AUDIT_STREAM, AuditEntry).append(entry, TIMEOUT)
         return
     if entry.action == "pause":
-        Results(broker.results, PAUSES).set_own(entry.queue, ResultState.DONE, "", body)
+        _pauses(broker.results).set(entry.queue, entry)
     elif entry.action == "resume":
-        Results(broker.results, PAUSES).forget(entry.queue)
-    stored = Results(broker.results, AUDIT_STREAM)
-    stored.add(entry.id, "", 0, ResultState.DONE, entry.queue, body, MAX_RETENTION)
+        _pauses(broker.results).delete(entry.queue)
+    _entries(broker.results).set(entry.id, entry, tag=entry.queue)
     with suppress(BrokerError):  # the entry is stored, and the next one cleans again
-        stored.clean()
+        _entries(broker.results).delete_expired()
 
 
-def _read_stream(broker: Broker) -> list[tuple[AuditEntry, float]]:
-    """Returns all entries of the stream, each with the time at which it was appended."""
-    from postroom.brokers.stream_range import read_to  # it imports asyncio, which most commands do not need
-
-    last = broker.newest(AUDIT_STREAM).offset
-    entries: list[stream.Entry] = []
-
-    async def read() -> None:
-        await read_to(broker.reader(AUDIT_STREAM, 0), AUDIT_STREAM, last, entries.extend)
-
-    on_new_loop(read, "postroom-audit")
-    return [(its, each.message.published) for each in entries if (its := _decoded(each.message.body))]
+def _entries(table: ResultsTable) -> Documents[AuditEntry]:
+    return Documents(table, "audit", AuditEntry)
 
 
-def _decoded(body: bytes) -> AuditEntry | None:
-    """Decodes an audit entry. Returns None for anything else, such as the ``null`` with which a stream begins."""
-    try:
-        return msgspec.json.decode(body, type=AuditEntry)
-    except msgspec.DecodeError:
-        return None
+def _pauses(table: ResultsTable) -> Documents[AuditEntry]:
+    """Returns the latest pause of each queue."""
+    return Documents(table, "pauses", AuditEntry)
+
+
+def _read_stream(broker: Broker) -> list[Record[AuditEntry]]:
+    records: list[Record[AuditEntry]] = []
+    Stream(broker, AUDIT_STREAM, AuditEntry).read_since(records.append)
+    return records

@@ -11,19 +11,20 @@ from postroom.base.databases.tables import MissingTables
 from postroom.base.formatting import counted
 from postroom.base.policy.report import complete
 from postroom.base.text.matching import Value
-from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of
+from postroom.core.publish.cancel import cancel
+from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.core.relay.sources import Source, sources
 from postroom.core.runtime.erasure import Erasure
-from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
 from postroom.operate.queue_names import known_queues
@@ -72,7 +73,8 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
                 stores.queue(queue, figures, any_delayed, queue + SIGNALS_SUFFIX in queues)
         elif not isinstance(figures, MissingQueue):
             erasure.left.append(f"The queue {queue} could not be searched: {figures}")
-    for extension in _extensions(Extension.erase):
+    extensions = current().extensions
+    for extension in extensions.select(Extension.erase, extensions.stateful):
         extension.erase(erasure)
     with erasure.place("The history"):
         stores.history(consumers)
@@ -80,11 +82,6 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
         stores.audit_log()
     erasure.counts = +erasure.counts
     return erasure
-
-
-def _extensions(hook: Callable[..., object]) -> list[Extension]:
-    extensions = current().extensions
-    return extensions.select(hook, extensions.stateful)
 
 
 class _CoreStores:
@@ -117,7 +114,7 @@ class _CoreStores:
         read: Counter[EventState] = Counter()
         delayed: set[str] = set()
         deleted: set[str] = set()
-        # Flows and their steps need more than the deletion of an event.
+        # Flows need more than the deletion of an event.
         in_one_pass = self._delete and not self._broker.deletes_events and not has_flows
 
         def visit(event: Browsed) -> bool:
@@ -143,18 +140,19 @@ class _CoreStores:
             self._erasure.left.append(
                 f"RabbitMQ does not show {hidden}: {AGAIN} when the events that wait now have run."
             )
-        answers: Counter[bool | None] = Counter()
+        outcomes: Counter[CancelOutcome] = Counter()
         for event_id, state in found.items():
-            answer = self._cancel(queue, event_id) if self._delete and event_id not in deleted else True
-            answers[answer] += 1
-            if answer:
+            outcome = CancelOutcome.CANCELLED
+            if self._delete and event_id not in deleted:
+                outcome = cancel(CancelRequest(queue, event_id, broker=self._broker, erasure=self._erasure))
+            outcomes[outcome] += 1
+            if outcome is CancelOutcome.CANCELLED:
                 self._erasure.counts[f"{'running' if state is EventState.IN_HAND else state} events of {queue}"] += 1
-        if answers[False]:
-            self._erasure.left.append(f"{counted(answers[False])} of {queue} had started: {AGAIN} after their end.")
-        if answers[None]:
+        if started := outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]:
+            self._erasure.left.append(f"{counted(started)} of {queue} had started: {AGAIN} after their end.")
+        if marked := outcomes[CancelOutcome.MARKED]:
             self._erasure.left.append(
-                f"{counted(answers[None])} of {queue} will not run, but RabbitMQ keeps them until a consumer "
-                "gets them."
+                f"{counted(marked)} of {queue} will not run, but RabbitMQ keeps them until a consumer gets them."
             )
         if figures.dead or self._delete:
             chosen = partial(in_message, self._value)
@@ -165,8 +163,8 @@ class _CoreStores:
             )
 
     def _delete_waiting(self, queue: str, visit_ready: Callable[[Browsed], bool], delayed: set[str]) -> set[str]:
-        """Deletes the waiting events that contain the value, except steps of flows, and returns their ids. On
-        RabbitMQ, ``_cancel`` would only mark them.
+        """Deletes the waiting events that contain the value, and returns their ids. On
+        RabbitMQ, ``cancel`` would only mark them.
 
         Calls ``visit_ready`` with each event whose id is not in ``delayed``. That replaces browsing the ready events,
         because events that are read twice would run in isolation."""
@@ -175,19 +173,19 @@ class _CoreStores:
         def choose(message: Message) -> bool:
             if message.id not in delayed:
                 visit_ready(Browsed(EventState.READY, message))
-            is_chosen = h.STEP not in message.headers and in_message(self._value, message)
+            is_chosen = in_message(self._value, message)
             if is_chosen:
                 ids.add(message.id)
             return is_chosen
 
-        self._broker.cancel_many(queue, choose)
+        with DeletedEvents(self._broker, queue) as deleted:
+            # A report would store the id, which may be the value.
+            self._broker.cancel_many(
+                queue,
+                choose,
+                lambda events: deleted.add([event for event in events if not self._value.in_text(event.id)]),
+            )
         return ids
-
-    def _cancel(self, queue: str, event_id: str) -> bool | None:
-        proceed = partial(self._broker.cancel, queue, event_id, False)
-        for extension in reversed(_extensions(Extension.erase_event)):
-            proceed = partial(extension.erase_event, self._erasure, queue, event_id, proceed)
-        return proceed()
 
     def history(self, consumers: Mapping[str, int]) -> None:
         """Counts the recorded attempts that contain the value. When deleting, or if nothing has been found yet, it

@@ -15,7 +15,7 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Found
+from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.store import store_of
 from postroom.errors import BrokerError
 from postroom.extensions.flows.record import Record, stored_in
@@ -189,12 +189,13 @@ def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent |
     if is_dead and found is not None and found.state is EventState.DELAYED:
         # This is the timer of a sleep that was cancelled or rewound.
         letter = broker.dead_letter(queue, event)
-        found = None if letter is None else Found(EventState.DEAD, letter.headers)
+        found = None if letter is None else Browsed(EventState.DEAD, letter)
     if found is None:
         return None
-    error = h.text(found.headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
-    name, step = h.name_of(found.headers), h.step_of(found.headers)
-    return FlowEvent(found.state, found.due, error, h.text(found.headers, h.TRACEBACK), name=name, step=step)
+    headers = found.message.headers
+    error = h.text(headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
+    name, step = h.name_of(headers), h.step_of(headers)
+    return FlowEvent(found.state, found.due, error, h.text(headers, h.TRACEBACK), name=name, step=step)
 
 
 def flow_start_event(broker: Broker, flow: Flow) -> Message | None:

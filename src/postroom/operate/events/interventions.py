@@ -1,5 +1,6 @@
 """Stops running events, and runs delayed ones now. All functions raise BrokerError."""
 
+from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling, Unconfirmed
 
@@ -9,10 +10,10 @@ from .retries import awaits_retry
 def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
     """Asks the consumers to stop an event and make it a dead letter. Returns whether one of them does. Raises
     Unconfirmed if the one that holds it does not answer."""
-    answer = broker.cancel_in_hand(queue, event_id, Cancelling.BURY)
-    if answer is None and broker.shows_in_hand(queue, event_id):
+    outcome = broker.cancel_in_hand(queue, event_id, Cancelling.BURY)
+    if outcome is CancelOutcome.UNCONFIRMED and broker.shows_in_hand(queue, event_id):
         raise Unconfirmed(queue, event_id)
-    return bool(answer)
+    return outcome is CancelOutcome.CANCELLED
 
 
 def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:

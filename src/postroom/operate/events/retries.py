@@ -19,9 +19,9 @@ class _RetriedTask(Struct):
 
 
 def is_retry(headers: Headers, body: bytes) -> bool:
-    """Returns whether an attempt of this event has failed. Celery publishes each retry as a new event, and counts
-    the retries in its payload."""
-    if h.number(headers, h.ATTEMPTS):
+    """Returns whether an attempt of this event has failed or raised ``Retry``. Celery publishes each retry as a new
+    event, and counts the retries in its payload."""
+    if h.number(headers, h.ATTEMPTS) or h.number(headers, h.RETRIES):
         return True
     try:
         return h.NAME in headers and msgspec.json.decode(body, type=_RetriedTask).headers.retries > 0

@@ -17,7 +17,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.message import Headers, Message, created
 from postroom.base.wire.searched_fields import in_message
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import EventState, Outcome
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MAX_PEEKED, Browsed, Figures, MissingQueue
 from postroom.core.history.attempt import RecordedAttempt
@@ -103,10 +103,13 @@ class SearchHit(Struct):
     """The step of a flow in which the event has failed, or at which its attempt has ended."""
     ending: str = ""
     """How its flow has ended, if it has in this attempt."""
+    is_cancelled: bool = False
 
     @property
     def label(self) -> str:
         """Its state for people."""
+        if self.is_cancelled:
+            return "cancelled"
         return f"flow {self.detail}" if self.state == "flow" else self.detail or self.state
 
     @property
@@ -548,6 +551,7 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
     )
     hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
     hit.step, hit.ending = attempt.step, attempt.ending
+    hit.is_cancelled = attempt.final == Outcome.CANCELLED
     hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
     return hit
 

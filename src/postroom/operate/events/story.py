@@ -8,19 +8,16 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, created, may_be_id
+from postroom.base.wire.message import created, may_be_id
 from postroom.base.wire.reserved_names import CELERY_RESULTS
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Browsed
-from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.attempt import RecordedAttempt, deciding
 from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
-from postroom.extensions.results.discarded import is_noted, why_discarded
-from postroom.extensions.results.outcomes import why_not_kept
-from postroom.extensions.results.results import Row, results_beside
-from postroom.extensions.results.states import ResultState
+from postroom.extensions.locate import EventFacts, locate
+from postroom.extensions.results.outcomes import stored_outcome
 from postroom.operate.queue_names import known_queues
 
 from .search import (
@@ -39,6 +36,8 @@ MAX_ATTEMPTS: Final = 100
 MAX_CHILDREN: Final = 50
 """How many of the events that it has published are listed, in each state."""
 
+_DETAILS: Final = {Outcome.SUCCEEDED: "consumed", Outcome.FAILED: "buried"}
+
 
 class EventStory(Struct):
     """One event. ``now`` says how it stands, and is None if that is not known. ``attempts`` are the latest recorded
@@ -48,6 +47,7 @@ class EventStory(Struct):
     queue: str
     id: str
     now: SearchHit | None = None
+    outcome: Outcome | None = None
     is_flow: bool = False
     published: float | None = None
     body: bytes | None = None
@@ -60,86 +60,111 @@ class EventStory(Struct):
 
 
 def event_story(broker: Broker, queue: str, event: str, seconds: float) -> EventStory:
-    """Returns what the queue, the history and the results know about the event with this whole id, including the
-    events that it has published. Takes about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
-    its = EventStory(queue, event)
+    """Returns what ``locate`` knows about the event with this whole id, with its attempts and the events that it has
+    published. Takes about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
+    story = EventStory(queue, event)
     if not event or not may_be_id(queue, event) or queue == CELERY_RESULTS or is_stream(queue):
-        return its
-    unfinished = tuple(state for state in SEARCH_STATES if state != "finished")
-    until = time.monotonic() + seconds
-    # In a long queue, asking the broker afterwards takes much of the time.
-    found = search_events(broker, SearchQuery(queue=queue, states=unfinished, event=event), 5, seconds / 4)
-    hits = found.hits + (_beyond_the_search(broker, queue, event) if found.timed_out and not found.hits else [])
-    its.gaps = [] if hits else found.gaps
-    try:
-        its.attempts = store_of(broker).find(id=event, queues=[queue], limit=MAX_ATTEMPTS)[::-1]
-        published = [each.published for each in its.attempts] + [hit.published for hit in hits if hit.published]
-        its.gaps += history_gaps(broker, [queue], created(event) or min(published, default=None))
-        if len(its.attempts) == MAX_ATTEMPTS:
-            its.gaps.append(f"Only the latest {MAX_ATTEMPTS} attempts are shown.")
-    except PostroomError as error:
-        its.gaps.append(f"Its attempts could not be read from the history: {error}")
-    try:
-        stored = results_beside(broker, queue)
-        if (row := stored and stored.one(event)) and row.state == ResultState.DONE:
-            if why := why_not_kept(row):
-                its.gaps.append(f"It has succeeded, but {why}.")
-            else:
-                its.result = row.body
-            hits += [] if hits or its.attempts else [SearchHit(queue, event, "finished", row.at, detail="consumed")]
-        if row and is_noted(row):
-            hits = hits or _discarded(its, row)
-        elif row and not why_not_kept(row):
-            its.is_flow = bool(row.source or row.state not in list(ResultState))
-    except PostroomError as error:
-        its.gaps.append(f"Its result could not be read: {error}")
-    for attempt in its.attempts:
-        its.is_flow |= bool(attempt.ending)
-        its.published, its.parent = attempt.published, (attempt.parent_queue, attempt.parent_id)
+        return story
+    deadline = time.monotonic() + seconds
+    facts = locate(broker, queue, event)
+    story.outcome = facts.outcome
+    hits = _unfinished_hits(broker, story, facts, seconds / 4)
+    _add_attempts(broker, story, hits)
+    if facts.stored is not None:
+        story.is_flow |= facts.stored.is_flow
+        if facts.state is EventState.DONE and facts.error:
+            story.gaps.append(f"It has succeeded, but {facts.error}.")
+        elif facts.state is EventState.DONE:
+            story.result = facts.stored.row.body
     for hit in hits:
-        its.published = hit.published or its.published
-        its.parent = h.parent_of(hit.headers) if hit.headers else its.parent
-    hits += [finished_hit(each) for each in reversed(its.attempts)]
-    its.now = hits[0] if hits else None
-    its.body = next((hit.body for hit in hits if hit.body), None)
-    its.fields = next((hit.fields for hit in hits if hit.fields), {})
-    if its.now is None:
-        its.gaps += outbox_gaps(queue)
-    else:
-        left = min(seconds / 2, max(seconds / 4, until - time.monotonic()))
-        its.children = search_events(broker, SearchQuery(parent=event), MAX_CHILDREN, left)
-        if its.children.timed_out or not broker.shows_events:
-            its.gaps.append("Events that it has published may be missing from the list until they have run.")
-    return its
+        story.published = hit.published or story.published
+        story.parent = h.parent_of(hit.headers) if hit.headers else story.parent
+    hits = [*(hits or _final_hits(story, facts)), *map(finished_hit, reversed(story.attempts))]
+    story.body = next((hit.body for hit in hits if hit.body), None)
+    story.fields = next((hit.fields for hit in hits if hit.fields), {})
+    if not hits:
+        story.gaps += outbox_gaps(queue)
+        return story
+    story.now = hits[0]
+    seconds_left = min(seconds / 2, max(seconds / 4, deadline - time.monotonic()))
+    story.children = search_events(broker, SearchQuery(parent=event), MAX_CHILDREN, seconds_left)
+    if story.children.timed_out or not broker.shows_events:
+        story.gaps.append("Events that it has published may be missing from the list until they have run.")
+    return story
 
 
-def _discarded(its: EventStory, row: Row) -> list[SearchHit]:
-    """Returns a ``dropped`` hit for an event whose row says that it was discarded. Returns no hit if its latest
-    attempt was dropped too, or started later."""
-    hit = SearchHit(its.queue, its.id, "finished", row.at, error=why_discarded(row), detail="dropped")
-    for last in its.attempts[-1:]:
-        if last.started > row.at or last.outcome == "dropped":
-            return []
-        hit.name, hit.attempt = last.name, last.attempt
+def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, seconds: float) -> list[SearchHit]:
+    """Returns the event as the broker has it. A search adds what ``locate`` does not read: the host and payload of an
+    event in hand, the start of a flow, and RabbitMQ's first ready events."""
+    is_flow = facts.stored is not None and facts.stored.is_flow
+    found = facts.found
+    if found is not None and found.state is not EventState.IN_HAND and not is_flow:
+        return [hit_of(story.queue, found)]
+    if facts.outcome is not None and not is_flow:
+        return []
+    states = tuple(state for state in SEARCH_STATES if state != "finished")
+    result = search_events(broker, SearchQuery(queue=story.queue, states=states, event=story.id), 5, seconds)
+    if result.hits or found is None:
+        story.gaps += [] if result.hits else result.gaps
+        return result.hits
+    return [hit_of(story.queue, found)]
+
+
+def _add_attempts(broker: Broker, story: EventStory, hits: list[SearchHit]) -> None:
+    try:
+        attempts = store_of(broker).find(id=story.id, queues=[story.queue], limit=MAX_ATTEMPTS)
+        published = [attempt.published for attempt in attempts if attempt.published]
+        published += [hit.published for hit in hits if hit.published]
+        story.gaps += history_gaps(broker, [story.queue], created(story.id) or min(published, default=None))
+    except PostroomError as error:
+        story.gaps.append(f"Its attempts could not be read from the history: {error}")
+        return
+    if len(attempts) == MAX_ATTEMPTS:
+        story.gaps.append(f"Only the latest {MAX_ATTEMPTS} attempts are shown.")
+    decisive = deciding(attempts)
+    for attempt in reversed(attempts):
+        # Both the caller and the consumer that has held the event may have recorded its cancellation.
+        is_repeated = bool(story.attempts) and attempt.final == story.attempts[-1].final == Outcome.CANCELLED
+        if is_repeated or (attempt.is_presumed and attempt is not decisive):
+            continue
+        story.attempts.append(attempt)
+        story.is_flow |= bool(attempt.ending)
+        story.published = attempt.published or story.published
+        story.parent = attempt.parent_queue, attempt.parent_id
+
+
+def _final_hits(story: EventStory, facts: EventFacts) -> list[SearchHit]:
+    """Returns the attempt with which the event has ended. If the history lacks it, its row stands in."""
+    if facts.outcome is None:
+        return []
+    decisive = deciding(story.attempts[::-1])
+    if decisive is not None and decisive.final_outcome is facts.outcome:
+        return [finished_hit(decisive)]
+    ended = None if facts.stored is None else facts.stored.row.at
+    hit = SearchHit(story.queue, story.id, "finished", ended, detail=_DETAILS.get(facts.outcome, "dropped"))
+    hit.error = "" if facts.outcome is Outcome.SUCCEEDED else facts.error
+    hit.is_cancelled = facts.outcome is Outcome.CANCELLED
+    if decisive is not None:
+        hit.name, hit.attempt = decisive.name, decisive.attempt
     return [hit]
 
 
 def find_event_story(broker: Broker, queue: str, beginning: str, seconds: float) -> EventStory:
     """Returns the story of the event whose id is this text, or else begins with it. ``queue`` may be empty. Raises
     PostroomError if there are several."""
-    queue, event = _locate(broker, queue, beginning, seconds) or (queue, beginning)
+    queue, event = _resolve(broker, queue, beginning, seconds) or (queue, beginning)
     return event_story(broker, queue, event, seconds) if queue else _without_queue(broker, event)
 
 
 def _without_queue(broker: Broker, event: str) -> EventStory:
-    """Returns the story of an event that ``_locate`` has not found, which has only gaps."""
+    """Returns the story of an event that ``_resolve`` has not found, which has only gaps."""
     try:
         return EventStory("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
     except PostroomError as error:
         return EventStory("", event, gaps=[f"It may have ended, but the history could not be read: {error}"])
 
 
-def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
+def _resolve(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
     """Returns the queue and the whole id of the event whose id is this text, or else begins with it; None if there is
     none. An empty ``queue`` searches all. Raises PostroomError if there are several."""
     hits = search_events(
@@ -156,23 +181,9 @@ def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple
 
 
 def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, str]]:
-    """Yields ``(queue, event)`` for each of these queues that keeps the event's result, or why it was discarded. Both
-    may outlast its attempts in the history, and a cancelled event may have none. Stops silently at a
-    PostroomError."""
+    """Yields ``(queue, event)`` for each of these queues that keeps the event's outcome, which may outlast its
+    attempts in the history. Stops silently at a PostroomError."""
     with suppress(PostroomError):
         for queue in queues:
-            stored = results_beside(broker, queue) if may_be_id(queue, event) else None
-            if stored and (row := stored.one(event)) and (row.state == ResultState.DONE or is_noted(row)):
+            if may_be_id(queue, event) and stored_outcome(broker, queue, event) is not None:
                 yield queue, event
-
-
-def _beyond_the_search(broker: Broker, queue: str, event: str) -> list[SearchHit]:
-    """Looks an event up by its id, for a queue that is too long to search, and returns its hit or an empty list. The
-    payload of a ready event stays unknown."""
-    found = broker.find(queue, event)
-    if found is None:
-        return []
-    letter = broker.dead_letter(queue, event) if found.state is EventState.DEAD else None
-    hit = hit_of(queue, Browsed(found.state, letter or Message(event, found.body, found.headers, 0.0), found.due))
-    hit.at, hit.body = hit.at or None, hit.body or None
-    return [hit]

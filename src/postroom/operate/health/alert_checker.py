@@ -3,17 +3,15 @@
 The list needs the application: its schedules, flows, outboxes and settings. The consumer does not import it."""
 
 import sys
-import time
 from contextlib import suppress
 from functools import cache
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
-from postroom.core.consumer.application_process import ApplicationProcess, serve
+from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
 from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
@@ -40,43 +38,28 @@ class Findings(Struct):
 
 
 class Checker:
-    """Starts the process when it is needed, and replaces it if it fails."""
+    """Reads the findings in a process that has imported the application."""
 
     def __init__(self) -> None:
-        self._process: ApplicationProcess | None = None
-        self._started = 0.0
+        self._process = ApplicationProcess[Findings | str](__name__, Findings | str, quiet=True, max_age=MAX_AGE)
 
     def check(self) -> Findings:
-        """Returns the findings of the child process, which it starts or renews as needed. If that process fails or
-        times out, closes it and returns the failure as the only problem."""
-        if time.monotonic() - self._started > MAX_AGE:
-            self.close()
+        """Returns the findings. If the check fails, that is the only problem."""
+        configuration = runtime.current().configuration
         try:
-            process = self._process or self._start()
-            answer = process.ask(TIMEOUT)
-            result = msgspec.json.decode(answer, type=Findings | str) if answer else "its process has exited"
-        except TimeoutError:
-            result = f"it has not finished within {TIMEOUT:.0f} s"
-        except (OSError, msgspec.MsgspecError) as error:
-            result = str(error)
-        if isinstance(result, Findings):
-            return result
+            answer = self._process.call(
+                Start(configuration.app() or "", configuration.flags(), sys.path, False), TIMEOUT
+            )
+        except NoAnswer as error:
+            answer = str(error)
+        if isinstance(answer, Findings):
+            return answer
         self.close()
-        what = f"the check for problems fails, so no other alerts are sent: {result}"
+        what = f"the check for problems fails, so no other alerts are sent: {answer}"
         return Findings([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, CHECKER, what, "postroom doctor")])
 
     def close(self) -> None:
-        """Ends the process. Any thread may call this."""
-        process, self._process = self._process, None
-        if process is not None:
-            process.close()
-
-    def _start(self) -> ApplicationProcess:
-        configuration = runtime.current().configuration
-        start = Start(configuration.app() or "", configuration.flags(), sys.path, False)
-        self._process = process = ApplicationProcess(__name__, start, quiet=True)
-        self._started = time.monotonic()
-        return process
+        self._process.close()
 
 
 def _answer(start: Start) -> Findings | str:

@@ -11,7 +11,7 @@ from msgspec import Struct, structs
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
 
-from .run_checks import ALL_CONSUMERS
+from .queue_state import ALL_CONSUMERS
 
 CONFIRM: Final = 3
 """The number of checks in a row that must find a problem, because a restart is no incident."""
@@ -19,6 +19,7 @@ CONFIRM_SOONER: Final = {
     CheckState.DEAD_LETTERS: 1,
     # Their detectors have waited already.
     CheckState.OFTEN_FAILING: 2,
+    CheckState.RETRYING: 2,
     CheckState.OLD_PAUSE: 2,
     CheckState.SCHEDULE_LATE: 2,
     CheckState.FLOWS_WAITING: 2,
@@ -190,7 +191,7 @@ def _alert(incident: Incident, problem: Problem) -> Alert | None:
         return Alert(problem, Reason.NEW, errors) if confirmed else None
     reasons = (
         (Reason.NEW_ERROR, bool(errors)),
-        (Reason.GROWN, problem.count >= GROWTH * max(incident.count, 1)),
+        (Reason.GROWN, problem.state is not CheckState.RETRYING and problem.count >= GROWTH * max(incident.count, 1)),
         (Reason.CRITICAL, problem.level is Level.CRITICAL and not incident.critical),
         (Reason.MORE, problem.count > incident.latest and incident.quiet >= HOUR),
     )

@@ -46,7 +46,7 @@ class AlertMessage(Struct):
         if not self.alerts and not self.resolved:
             return f"This is a test, and needs no action. {_where()}.\n{self._url('') or ''}".rstrip()
         problems = [
-            f"{each['queue']}: {clipped(each['what'], max_length)} [{each['state']}]"
+            f"{each['queue']}: {_without_middle(each['what'], max_length)} [{each['state']}]"
             + ("" if each["reason"] == Reason.NEW else f" ({each['reason']})")
             + (f"; next: {each['next']}" if each["next"] else "")
             + (f"\n  {each['url']}" if each["url"] else "")
@@ -114,6 +114,14 @@ class AlertMessage(Struct):
 
     def _url(self, path: str) -> str | None:
         return None if self.dashboard_url is None else f"{self.dashboard_url.rstrip('/')}/{path}"
+
+
+def _without_middle(description: str, max_length: int) -> str:
+    """Shortens a description. Its end stays, because that has the names of the jobs and the advice."""
+    if len(description) <= max_length:
+        return description
+    tail = max_length // 2
+    return f"{description[: max_length - tail - 3]} … {description[-tail:]}"
 
 
 def _shortened(lines: list[str], max_lines: int) -> list[str]:

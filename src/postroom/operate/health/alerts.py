@@ -30,6 +30,7 @@ from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Stream
 from postroom.errors import PostroomError
 
 from .alert_checker import Checker, Findings
@@ -151,7 +152,7 @@ class Watcher:
             self._host_lock.release()
 
     def _read(self) -> None:
-        record = self._broker.newest(ALERTS_STREAM).decode(Record) or Record(0, 0.0, {})
+        record = Stream(self._broker, ALERTS_STREAM, Record).latest() or Record(0, 0.0, {})
         if record.at != self._newest.at:
             self._newest_since = time.monotonic()
         self._newest = record

@@ -10,7 +10,7 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError
-from postroom.operate.events import is_retry
+from postroom.operate.events.retries import is_retry
 
 from .listing import ListedQueue
 

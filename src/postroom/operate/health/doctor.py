@@ -10,7 +10,7 @@ from pathlib import Path
 from postroom.base.finding import Finding
 from postroom.base.formatting import counted
 from postroom.base.policy import checks
-from postroom.base.policy.checks import CheckState, Level, letters, working
+from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import stranger
 from postroom.base.problem import Problem
 from postroom.base.schedules.schedule_doubts import doubt
@@ -26,14 +26,15 @@ from postroom.core.runtime.configuration import unknown_variables
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.events import OutboxState, read_outboxes
+from postroom.operate.events.outbox import OutboxState, read_outboxes
 from postroom.operate.import_application import load_application
 from postroom.operate.queue_names import known_queues
 
 from .check_texts import SHARED_REMEDY, how_long, shared_with
 from .listing import ListedQueue, list_queues_in_broker
 from .problems import ProblemFinder
-from .run_checks import ALL_CONSUMERS, OUTBOX_BOUNDS, declared_bounds, is_abandoned, judged
+from .queue_state import ALL_CONSUMERS, declared_bounds, is_abandoned, judge
+from .service_checks import OUTBOX_BOUNDS
 
 SLOW = 2.0  # seconds for an answer of the broker
 OF_OUTBOXES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABASE, CheckState.NO_TABLES)
@@ -300,7 +301,7 @@ def _without_problem(state: ListedQueue) -> Iterator[Finding]:
     if state.error is not None:
         yield Finding.problem(about, state.error)
         return
-    found = judged(state, (working, letters), declared_bounds(state.queue))
+    found = judge(state, declared_bounds(state.queue))
     # Another program's consumers answer no questions, so nothing else is known.
     if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
         yield from (Finding.warning(about, each.what, each.remedy) for each in found)

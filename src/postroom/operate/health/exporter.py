@@ -7,7 +7,7 @@ from typing import Final, Generic, TypeVar
 
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
-from postroom.operate.events import read_outboxes
+from postroom.operate.events.outbox import read_outboxes
 
 from .prometheus import broker_up, incomplete_text
 

@@ -8,7 +8,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, UnknownQueue
-from postroom.operate.events import read_outboxes
+from postroom.operate.events.outbox import read_outboxes
 
 from .listing import ListedQueue, list_queues
 

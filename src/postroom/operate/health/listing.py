@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.formatting import first_line
-from postroom.base.policy.checks import longest
+from postroom.base.policy.checks import Seen, longest
 from postroom.base.policy.failures import FailureReport
 from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
 from postroom.base.wire.stream import is_stream
@@ -16,7 +16,8 @@ from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
-from postroom.operate.events import NOTHING_WAITING, OutboxState, count_flows, waiting_by_queue
+from postroom.operate.events.flows import count_flows
+from postroom.operate.events.outbox import NOTHING_WAITING, OutboxState, waiting_by_queue
 from postroom.operate.queue_names import known_queues, require_queue
 
 REPORT_TIMEOUT = 2.0
@@ -44,6 +45,23 @@ class ListedQueue(Struct):
     def failures(self) -> list[FailureReport]:
         """The failures of its present and former consumers."""
         return [*(report.failures for report in self.reports), *self.former]
+
+    @property
+    def seen(self) -> Seen:
+        """What ``policy.checks`` judges."""
+        figures = self.figures_or_empty
+        return Seen(
+            ready=figures.ready,
+            consumers=figures.consumers,
+            dead=figures.dead,
+            paused=figures.paused,
+            reports=[report for report in self.reports if not report.stopping],
+            stopping=[report for report in self.reports if report.stopping],
+            delayed=figures.delayed,
+            oldest=figures.oldest,
+            former=self.former,
+            backlog_age=self.backlog_age,
+        )
 
     @property
     def figures_or_empty(self) -> Figures:

@@ -4,21 +4,20 @@ The consumers append them to a stream in the broker: see ``core/consumer/metrics
 """
 
 import asyncio
-import logging
 import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from copy import copy
+from functools import partial
 from typing import Final, Generic, Self, TypeVar
 
 import msgspec
 
 from postroom.base.system.threads import Lock, new_lock, start
-from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Record, Stream
 from postroom.core.consumer.metrics_records import (
     BOUNDS,
     FINE_BOUNDS,
@@ -31,8 +30,6 @@ from postroom.core.consumer.metrics_records import (
     outcomes_of,
 )
 from postroom.errors import BrokerError
-
-log = logging.getLogger("postroom")
 
 DAY: Final = 86400
 ALL_QUEUES: Final = ""
@@ -348,60 +345,24 @@ class _Followed:
         self.summary = _Numbers()
         self.complete = False
         self.problem = ""
-        self._broker = broker
+        self._stream = Stream(broker, METRICS, MetricsRecord)
         self._lock = lock
-        self._unreadable = False
-        self._latest: dict[tuple[str, int], str] = {}  # the id of each consumer's latest record
 
     async def run(self) -> None:
         while True:
+            summary = _Numbers()
             try:
-                await self._follow()
+                await self._stream.follow(partial(self._add, summary), DAY, partial(self._on_caught_up, summary))
             except BrokerError as error:
                 self.problem = str(error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    async def _follow(self) -> None:
-        """Reads the stream's last day into a new summary, makes that the current one when it has caught up, and keeps
-        adding new records. Never returns: raises BrokerError, also if the stream was replaced."""
-        summary = _Numbers()
-        # The thread must not outlive these calls. Under gevent it is a greenlet of this loop's thread, and
-        # Python 3.13 crashes at its exit, when the main thread joins it.
-        with ThreadPoolExecutor(1) as thread:
-            loop = asyncio.get_running_loop()
-            newest = await loop.run_in_executor(thread, self._broker.newest, METRICS)
-            reader = await loop.run_in_executor(thread, self._broker.reader, METRICS, None, float(DAY))
-        self._latest.clear()
-        try:
-            if newest.message.published < time.time() - DAY + 60:
-                self._completed(summary)
-            while True:
-                entries = await reader.read()
-                for entry in entries:
-                    if entry.message.body != b"null":  # with which a stream begins
-                        # Nobody reads a summary before it has caught up, so pages need not wait for that.
-                        with self._lock if summary is self.summary else nullcontext():
-                            self._add(summary, entry)
-                if entries[-1].offset >= newest.offset:
-                    self._completed(summary)
-        finally:
-            await reader.close()
+    def _add(self, summary: _Numbers, record: Record[MetricsRecord]) -> None:
+        # Nobody reads a summary before it has caught up, so pages need not wait for that.
+        with self._lock if summary is self.summary else nullcontext():
+            summary.add(record.value, record.appended)
 
-    def _add(self, summary: _Numbers, entry: Entry) -> None:
-        try:
-            record = msgspec.json.decode(entry.message.body, type=MetricsRecord)
-            consumer = record.host, record.pid
-            if self._latest.get(consumer) != entry.message.id:  # otherwise a lost confirm had it appended twice
-                self._latest[consumer] = entry.message.id
-                summary.add(record, entry.message.published)
-        except msgspec.DecodeError as error:
-            if not self._unreadable:  # there may be many of them
-                log.warning(
-                    "%s has entries that this version of Postroom cannot read, so numbers are missing: %s",
-                    METRICS,
-                    error,
-                )
-            self._unreadable = True
-
-    def _completed(self, summary: _Numbers) -> None:
-        self.summary, self.problem, self.complete = summary, "", True
+    def _on_caught_up(self, summary: _Numbers) -> None:
+        self.summary = summary
+        self.problem = ""
+        self.complete = True

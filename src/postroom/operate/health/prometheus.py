@@ -15,7 +15,7 @@ from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import BrokerError
-from postroom.operate.events import OutboxState, read_outboxes
+from postroom.operate.events.outbox import OutboxState, read_outboxes
 
 from . import run_checks
 from .listing import ListedQueue, QueueListing, list_queues

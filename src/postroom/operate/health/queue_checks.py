@@ -1,75 +1,116 @@
-"""The checks of ``postroom check`` that concern queues, with what the list of problems adds to them."""
+"""The checks of ``postroom check`` that concern queues. Each is a filter of the list of problems."""
+
+from typing import Final
+
+from msgspec import structs
 
 from postroom.base.formatting import counted
-from postroom.base.policy.checks import CheckState
-from postroom.base.problem import Problem
+from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.problem import BACKLOGS, Problem
 from postroom.brokers.base import Broker
 
-from . import run_checks
+from .listing import ListedQueue, with_flows
 from .problems import ProblemFinder, of_policies
-from .run_checks import BoundsOf, CheckResult, Measure
+from .queue_state import BoundsOf, read, status_without_problem
+from .service_checks import CheckResult, Measure
 
-FURTHER = {
+_UNREADABLE: Final = {CheckState.NO_FIGURES, CheckState.NO_QUEUE}
+_UNSERVED: Final = {CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.STOPPING, CheckState.PAUSED}
+_NOT_WORKING: Final = {
+    CheckState.OLD_PAUSE,
+    CheckState.STUCK,
+    CheckState.FAILING,
+    CheckState.RETRYING,
+    CheckState.LONG_RUNNING,
+    CheckState.NEEDS_NEWER_CODE,
+    CheckState.SCHEDULE_BROKEN,
+}
+
+REPORTED: Final = {
+    "consumers": {*_UNREADABLE, *_UNSERVED, CheckState.OLD_PAUSE},
     "queues": {
-        CheckState.FAILING,
+        *_UNREADABLE,
+        *_NOT_WORKING,
+        *BACKLOGS,
+        CheckState.STARTING,
+        CheckState.DEAD_LETTERS,
         CheckState.DROPPED,
-        CheckState.OLD_PAUSE,
         CheckState.SLOW,
         CheckState.SCHEDULE_LATE,
-        CheckState.SCHEDULE_BROKEN,
         CheckState.FLOWS_WAITING,
     },
     "worker": {
-        CheckState.FAILING,
-        CheckState.OLD_PAUSE,
-        CheckState.SCHEDULE_BROKEN,
+        *_UNREADABLE,
+        *_UNSERVED,
+        *_NOT_WORKING,
+        CheckState.NO_ANSWER,
+        CheckState.OTHER_PROJECT,
         CheckState.OFTEN_FAILING,
         CheckState.MEMORY_GROWS,
         CheckState.CUT_OFF,
     },
 }
-"""The states that a check takes from the list of problems, beyond those that it finds itself."""
+"""The states that each check reports."""
+REPORTED_WHILE_EVENTS_WAIT: Final = {"queues": {*_UNSERVED, CheckState.NO_ANSWER}}
 
 
 def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: BoundsOf) -> CheckResult:
     """Runs the check ``problems``, ``consumers``, ``queues`` or ``worker`` on these queues, or on all. Raises
     BrokerError and UnknownQueue."""
-    finder, listed = ProblemFinder(broker, bounds_of), run_checks.read(broker, queues)
+    listed = read(broker, queues)
     if what == "problems":
+        finder = ProblemFinder(broker, bounds_of)
         found = _about(queues, [*finder.of_queues(listed), *of_policies(broker)] if queues else finder.find(listed))
         gaps = finder.not_checked(all_queues=not queues)
         fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))
         return CheckResult(found, [Measure("problems", len(found))], fine)
-    outcome = run_checks.of_queues(what, broker, queues, listed, bounds_of)
-    if what in FURTHER:
-        _add_problems(outcome, _about(queues, finder.of_queues(listed)), FURTHER[what])
-    return outcome
+
+    def bounds_for_check(queue: str) -> Bounds:
+        bounds = bounds_of(queue)
+        return structs.replace(bounds, scales_to_zero=False) if what == "consumers" else bounds
+
+    finder = ProblemFinder(broker, bounds_for_check, named=queues)
+    symptoms = [*finder.symptoms(with_flows(broker, listed)), *finder.of_missing_queues(listed)]
+    reported = [problem for problem in _about(queues, symptoms) if _is_reported(what, problem)]
+    result = CheckResult(reported, [])
+    for state in listed.queues:
+        bounds = bounds_of(state.queue)
+        if all(problem.subject != state.queue for problem in reported):
+            result.statuses.append(status_without_problem(state, bounds))
+        if state.figures is not None:
+            result.measures += _measures(what, state, bounds)
+    if not result.statuses:
+        nothing = "none is declared and the broker has none"
+        result.statuses.append(
+            Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
+        )
+    return result
 
 
 def _about(queues: list[str], problems: list[Problem]) -> list[Problem]:
-    """Returns the problems of these queues and those that concern no queue, or all problems if ``queues`` is
-    empty."""
-    return [each for each in problems if not queues or each.queue in ("", *queues)]
+    """Returns the problems of these queues and those that concern no queue, or all if ``queues`` is empty."""
+    return [problem for problem in problems if not queues or problem.queue in ("", *queues)]
 
 
-def _add_problems(outcome: CheckResult, found: list[Problem], further: set[CheckState]) -> None:
-    """Adds to ``outcome`` the causes that ``found`` knows for its statuses, and the problems in the ``further``
-    states. An added problem replaces its subject's OK status, and an old pause replaces the plain pause."""
-    sentences = {(each.subject, each.state): each.sentence() for each in found}
-    # A status that says the same stays. One that lacks the failures of earlier consumers is replaced.
-    added = [
-        each for each in found if each.state in further and not any(_extends(each, it) for it in outcome.statuses)
+def _is_reported(what: str, problem: Problem) -> bool:
+    if problem.state in REPORTED[what]:
+        return True
+    has_events = problem.count > 0 or not problem.queue
+    return has_events and problem.state in REPORTED_WHILE_EVENTS_WAIT.get(what, ())
+
+
+def _measures(what: str, state: ListedQueue, bounds: Bounds) -> list[Measure]:
+    queue, figures = state.queue, state.figures_or_empty
+    if what == "consumers":
+        return [Measure(f"{queue} consumers", figures.consumers)]
+    if what == "queues":
+        return [
+            Measure(f"{queue} ready", figures.ready),
+            Measure(f"{queue} clear", state.clear, "s", bounds.steady),
+            Measure(f"{queue} dead", figures.dead),
+        ]
+    return [
+        Measure(f"{queue} answering", len(state.reports)),
+        Measure(f"{queue} rate", sum(report.rate for report in state.reports if not report.stopping)),
+        Measure(f"{queue} running", state.running.seconds if state.running else 0.0, "s"),
     ]
-    replaced = {(each.subject, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}
-    replaced |= {(each.subject, each.state) for each in added}
-    kept = []
-    for each in outcome.statuses:
-        key = each.subject, each.state
-        if key not in replaced and (each.level or all(it.subject != each.subject for it in added)):
-            kept.append(each)
-            outcome.causes[each] = sentences.get(key, "").removeprefix(each.what).lstrip(",;: ")
-    outcome.statuses = [*kept, *added]
-
-
-def _extends(problem: Problem, status: Problem) -> bool:
-    return problem.key == status.key and problem.what.startswith(status.what)

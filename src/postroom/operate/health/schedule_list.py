@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 
 from postroom.base.schedules.schedule_times import Tick
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Stream
 from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
 from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues import registry
@@ -19,7 +20,7 @@ def list_schedules(broker: Broker) -> list[PlannedSchedule]:
     plans = []
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = broker.newest(stream_of(name)).decode(Record)
+            record = Stream(broker, stream_of(name), Record).latest()
             latest = None if record is None or record.kind is Kind.BEGIN else record.due
             plans.append(PlannedSchedule(name, str(assignment.schedule), latest, assignment.schedule.after(now)))
     return plans + [plan for each in current().extensions.select(Extension.schedules) for plan in each.schedules()]

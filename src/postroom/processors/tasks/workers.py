@@ -12,7 +12,6 @@ from django.utils import timezone
 
 from postroom import (
     Bury,
-    DeadLetter,
     Drop,
     Event,
     NeedsNewerCode,
@@ -21,7 +20,6 @@ from postroom import (
     ShuttingDown,
     assign_queue,
     current_event,
-    on_buried,
 )
 from postroom.processors.hourly import hourly
 
@@ -174,7 +172,7 @@ def _record_failure(
     )
     try:
         save(result, task_queue.backend.keep)
-    except DatabaseError:  # the next attempt stores it, or `note_burial`
+    except DatabaseError:  # the next attempt stores it, or `mark_as_failed`
         log.exception("the result of task %s cannot be stored", result.id)
     if ended:
         task_finished.send_robust(type(task_queue.backend), task_result=result)
@@ -189,20 +187,3 @@ def _max_attempts(error: BaseException, task_queue: TaskQueue) -> int:
     rules = TaskRetryRules(task_queue.backend.retry_rules())
     rule = next((rules[kind] for kind in type(error).__mro__ if kind in rules), RetryRule())
     return 1 if rule.drop else rule.max_attempts or task_queue.queue.max_attempts
-
-
-@on_buried
-def note_burial(letter: DeadLetter) -> None:
-    """Marks a task as FAILED if its event was buried while its result was unfinished. That happens when the task
-    killed its process, or when no worker could import it."""
-    task_queue = task_queues.get(letter.queue)
-    if task_queue is None or task_queue.backend.keep <= 0:
-        return
-    row = StoredResult._default_manager.filter(pk=letter.id)
-    unfinished = row.filter(status__in=(TaskResultStatus.READY, TaskResultStatus.RUNNING))
-    if not unfinished.update(status=TaskResultStatus.FAILED, finished_at=timezone.now()):
-        return
-    result = load(row.get())  # raises if the task cannot be imported here
-    result.errors.append(to_task_error(Bury(letter.reason)))
-    save(result, task_queue.backend.keep)
-    task_finished.send_robust(type(task_queue.backend), task_result=result)

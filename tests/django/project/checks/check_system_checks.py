@@ -19,7 +19,7 @@ from pytest_django import DjangoDbBlocker
 
 from postroom.core.runtime import runtime
 from postroom.django.settings import take_settings
-from postroom.operate.health import diagnose_extensions
+from postroom.operate.health.doctor import diagnose_extensions
 
 
 def check(*words: str) -> str:

@@ -49,6 +49,7 @@ class Connection:
         self.version = ""  # of the broker
         self.names = Names()
         self.adopted: dict[str, str | None] = {}  # the forms of queues, shared by all connections of a ``Broker``
+        self.locks: set[str] = set()  # the exclusive queues that ``reset`` deletes
         self.max_frame = MAX_FRAME_SIZE
         self.max_channels = 0
         self.max_body: int | None = None  # bytes of a message; known after the broker has refused a larger one
@@ -125,6 +126,18 @@ class Connection:
         channel."""
         async with await self.channel() as channel:
             return await channel.counts(queue)
+
+    async def reset(self) -> None:
+        """Closes all channels and releases all locks, as closing the connection would. Raises BrokerError if the
+        connection cannot be used again."""
+        if self.blocked or not self.alive:
+            raise BrokerError("the connection to RabbitMQ is blocked or gone")
+        for channel in list(self._channels.values()):
+            if channel is not self._control:
+                await channel.close()
+        while self.locks:
+            async with await self.channel() as channel:
+                await channel.call("queue_delete", queue=self.locks.pop())
 
     def abort(self, why: str) -> None:
         """Drops the connection without telling the broker. Does nothing while ``close`` is in progress."""

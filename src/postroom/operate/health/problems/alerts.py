@@ -8,6 +8,7 @@ from msgspec import Struct
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Stream
 from postroom.core.runtime.runtime import settings
 
 ALERTS_STREAM: Final = "alerts.stream"
@@ -27,7 +28,7 @@ def undelivered_alerts(broker: Broker) -> list[Problem]:
     is_configured = settings().alerts is not None
     if not is_configured and not broker.polls_cheaply:
         return []
-    record = broker.newest(ALERTS_STREAM).decode(_Record)
+    record = Stream(broker, ALERTS_STREAM, _Record).latest()
     if record is None or not record.delivery_error or not (is_configured or time.time() - record.at < IN_USE):
         return []
     what = f"the latest alert was not delivered: {record.delivery_error}"

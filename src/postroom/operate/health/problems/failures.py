@@ -1,6 +1,5 @@
 """Finds the problems of events that fail or expire, and names what they have in common."""
 
-import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -16,6 +15,7 @@ from postroom.base.policy.failures import (
     MANY,
     Failure,
     FailureReport,
+    endless_retries,
     often_failing,
     since_success,
     still_expiring,
@@ -24,6 +24,7 @@ from postroom.base.policy.failures import (
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.operate.health.check_texts import list_failures
@@ -64,9 +65,9 @@ def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iter
     started = now - min((report.up for report in state.reports), default=0.0)
     for _, event in broker.peek_delayed(state.queue, RETRY_SAMPLE):
         failed = h.moment(event.headers, h.FIRST_FAILED) or 0.0
-        exception = re.match(r"(\w+\.)*[A-Z]\w*(?=: |$)", h.text(event.headers, h.LAST_ERROR))
+        exception = ErrorInfo.from_stored(h.text(event.headers, h.LAST_ERROR)).type
         if exception and succeeded_at < failed < started and event.id not in known:
-            yield Failure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception[0], "retried")
+            yield Failure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception, "retried")
 
 
 def failing_often(state: ListedQueue) -> Iterator[Problem]:
@@ -78,6 +79,22 @@ def failing_often(state: ListedQueue) -> Iterator[Problem]:
         command = list_failures(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
         problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
         yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
+
+
+def retrying(state: ListedQueue) -> Iterator[Problem]:
+    """Yields a problem if a job only ever raises ``Retry``, as it does while a partner's quota is used up."""
+    jobs = endless_retries([report.failures for report in state.reports])
+    if not jobs:
+        return
+    queue, worst = state.queue, max(jobs, key=lambda retries: retries.count)
+    has_own_name = worst.name not in ("", queue)
+    who = f"the job {safe(worst.name)}" if has_own_name else "its worker"
+    what = f"{who} has raised Retry {worst.count:,} times in {span(worst.seconds)}, and has not succeeded once"
+    command, common = f"postroom peek {queue} --delayed", (("name", worst.name),) if has_own_name else ()
+    problem = Problem(
+        Level.WARNING, CheckState.RETRYING, queue, what, command, queue, count=worst.count, common=common
+    )
+    yield with_errors(problem, {retries.reason: retries.count for retries in jobs})
 
 
 def caught_steps(queue: str, past: Past, others: Sequence[Problem]) -> Iterator[Problem]:

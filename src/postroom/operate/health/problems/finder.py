@@ -1,7 +1,7 @@
 """Reads all sources, and makes the list of problems."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
@@ -16,12 +16,13 @@ from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
-from postroom.operate.events import AuditEntry, latest_pauses
-from postroom.operate.health import run_checks
+from postroom.operate.events.audit import AuditEntry, latest_pauses
+from postroom.operate.health import queue_state, service_checks
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
 
 from . import failures, flows, queues, schedules
 from .alerts import undelivered_alerts
+from .consequences import without_consequences
 from .letters import Letters
 from .past import Past
 from .surroundings import of_surroundings
@@ -43,10 +44,16 @@ class ProblemFinder:
     """Finds the problems of an application. Keep one for as long as the process runs, because it caches what is
     expensive to read. Only one thread may use it at a time.
 
-    If the application is imported, a queue without one of its workers is a problem only if it is abandoned. If not,
-    all queues are checked alike. ``not_checked`` says what is missing."""
+    If the application is imported, a queue without one of its workers is a problem only if it is abandoned or
+    ``named``. If not, all queues are checked alike. ``not_checked`` says what is missing."""
 
-    def __init__(self, broker: Broker, bounds_of: run_checks.BoundsOf = run_checks.declared_bounds) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        bounds_of: queue_state.BoundsOf = queue_state.declared_bounds,
+        named: Collection[str] = (),
+    ) -> None:
+        self._named = named
         self._broker = broker
         self._bounds_of = bounds_of
         self._past = Past(broker)
@@ -65,15 +72,13 @@ class ProblemFinder:
         found: list[Problem] = []
         try:
             if listed is None:
-                listed = run_checks.read(self._broker, [])
+                listed = queue_state.read(self._broker, [])
             found += self.of_queues(listed)
-            for queue, count in self._without_queue.get(self._broker.without_queue).items():
-                if not any(each.queue == queue and each.state is CheckState.NO_QUEUE for each in found):
-                    found.append(run_checks.overdue_problem(queue, count))
+            found += self.of_missing_queues(listed)
         except PostroomError as error:
             found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
         with _reading("outbox", found):
-            statuses = run_checks.check_outbox([], run_checks.OUTBOX_BOUNDS).statuses if sources() else []
+            statuses = service_checks.check_outbox([], service_checks.OUTBOX_BOUNDS).statuses if sources() else []
             found += [each for each in statuses if each.level]
         with _reading("surroundings", found):
             reports = [report for state in listed.queues for report in state.reports] if listed else []
@@ -85,12 +90,25 @@ class ProblemFinder:
             found = [each for each in found if each.state not in WITHOUT_WRITES]
         return sorted(found, key=lambda each: (-SEVERITY.index(each.level), -each.count, each.key))
 
+    def of_missing_queues(self, listed: QueueListing) -> list[Problem]:
+        """Returns a problem for each queue that did not exist when its delayed events became due."""
+        reported = {state.queue for state in listed.queues if state.figures is None}
+        overdue = self._without_queue.get(self._broker.without_queue)
+        return [
+            queue_state.overdue_problem(queue, count) for queue, count in overdue.items() if queue not in reported
+        ]
+
     def of_queues(self, listed: QueueListing) -> list[Problem]:
-        """Returns only the problems of the queues and their consumers, unsorted. Raises BrokerError."""
+        """Returns one problem for each cause in the queues and their consumers, unsorted. Raises BrokerError."""
+        return without_consequences(self.symptoms(listed))
+
+    def symptoms(self, listed: QueueListing) -> list[Problem]:
+        """Returns everything that is wrong with the queues and their consumers, also if it follows from something
+        else. Raises BrokerError."""
         states = self._complete(listed)
         found: list[Problem] = []
         if listed.silenced:
-            subject = run_checks.ALL_CONSUMERS
+            subject = queue_state.ALL_CONSUMERS
             found.append(Problem(Level.CRITICAL, CheckState.NO_ANSWER, subject, listed.silenced, "postroom doctor"))
         with _reading("metrics", found):
             self._metrics.get(self._past.update)
@@ -138,7 +156,7 @@ class ProblemFinder:
         states = {
             state.queue: state
             for state in listed.queues
-            if not is_stream(state.queue) and (state.queue in assigned or not assigned)
+            if not is_stream(state.queue) and (state.queue in assigned or state.queue in self._named or not assigned)
         }
         idle = [state for state in states.values() if not (state.asked or state.error or _is_paused(state))]
         unasked = [state.queue for state in idle if state.queue in assigned]
@@ -160,7 +178,9 @@ class ProblemFinder:
         pause."""
         queue, minutes, found = state.queue, self._past.minutes(state.queue), []
         is_broken = any(each.subject == queue and each.state is CheckState.SCHEDULE_BROKEN for each in others)
-        checked = queues.of_checks(state, self._bounds_of(queue), silenced)
+        checked = queue_state.judge(state, self._bounds_of(queue))
+        if silenced:
+            checked = [problem for problem in checked if problem.state is not CheckState.NO_ANSWER]
         for problem in checked:
             if problem.state is CheckState.DEAD_LETTERS:
                 found.append(self._letters.explain(problem))
@@ -173,6 +193,7 @@ class ProblemFinder:
         kinds = {problem.state for problem in checked}
         if CheckState.FAILING not in kinds and not is_broken:
             found += failures.failing_often(state)
+        found += failures.retrying(state)
         if kinds.isdisjoint(BACKLOGS):
             found += queues.slow(state, minutes)
         found += [queues.with_slowdown(each, minutes) for each in failures.expiring(state)]

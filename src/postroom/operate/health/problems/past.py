@@ -5,40 +5,26 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import Struct
-
 from postroom.base.policy.backlog import RECENT, Minute
 from postroom.base.policy.cut_offs import CutOff
 from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureReport, Origin, last_success, remainder
-from postroom.base.system.threads import on_new_loop
-from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
-from postroom.brokers.stream_range import read_to
+from postroom.brokers.typed_stream import Record, Stream
 from postroom.core.consumer.metrics import APPEND_INTERVAL
-from postroom.core.consumer.metrics_records import METRICS, Backlog, Outcomes
+from postroom.core.consumer.metrics_records import METRICS, MetricsRecord
 
 PERIOD: Final = 8 * 3600.0
 
 
-class _Record(Struct):
-    """The fields that are needed of an entry of ``metrics.stream``."""
-
-    host: str
-    pid: int
-    at: float
-    queues: dict[str, Outcomes]
-    release: str = ""
-    cut_off: list[CutOff] = []
-    failures: dict[str, FailureReport] = {}
-    flows: dict[str, EndedFlows] = {}
-    backlog: dict[str, Backlog] = {}
+class _StoredMetrics(MetricsRecord):
+    cut_off: tuple[CutOff, ...] = ()
 
 
 class Past:
     """The last ``PERIOD`` of ``metrics.stream``. Each ``update`` reads only the new entries."""
 
     def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+        self._stream = Stream(broker, METRICS, _StoredMetrics)
         self._minutes: defaultdict[str, dict[float, Minute]] = defaultdict(dict)
         self._cut_offs: set[CutOff] = set()
         self._failures: defaultdict[str, dict[Origin, tuple[float, FailureReport]]] = defaultdict(dict)
@@ -82,31 +68,20 @@ class Past:
 
     def update(self) -> None:
         """Reads the new entries of the stream, and discards what is older than ``PERIOD``. Raises BrokerError."""
-        newest, begin = self._broker.newest(METRICS), time.time() - PERIOD
-        if newest.offset != self._offset and newest.message.published > begin + 60:
-            if self._offset is not None and newest.offset < self._offset:  # the stream was replaced
-                self._offset = None
-                self._minutes.clear()
-            on_new_loop(lambda: self._read_to(newest.offset), "postroom-problems")
-        self._cut_offs = {each for each in self._cut_offs if each.at > begin}
+        self._offset = self._stream.read_since(self._add, PERIOD, self._offset)
+        if self._offset is None:  # The stream was replaced.
+            self._minutes.clear()
+            self._offset = self._stream.read_since(self._add, PERIOD)
+        begin = time.time() - PERIOD
+        self._cut_offs = {cut_off for cut_off in self._cut_offs if cut_off.at > begin}
         for queue, stored in self._failures.items():
             self._failures[queue] = {origin: its for origin, its in stored.items() if its[0] > begin}
         for minutes in self._minutes.values():
             for old in [began for began in minutes if began < begin]:
                 del minutes[old]
 
-    async def _read_to(self, last: int) -> None:
-        reader = self._broker.reader(METRICS, None if self._offset is None else self._offset + 1, PERIOD)
-        await read_to(reader, METRICS, last, self._add_page)
-
-    def _add_page(self, page: list[Entry]) -> None:
-        for entry in page:
-            self._add(entry)
-
-    def _add(self, entry: Entry) -> None:
-        self._offset = entry.offset
-        if (record := entry.decode(_Record)) is None:
-            return
+    def _add(self, entry: Record[_StoredMetrics]) -> None:
+        record = entry.value
         self._cut_offs.update(record.cut_off)
         at = record.at + APPEND_INTERVAL  # when the consumer made the record
         for queue, report in record.failures.items():

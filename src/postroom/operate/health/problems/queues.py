@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.formatting import clipped, counted, per_second, span, with_name
-from postroom.base.policy import checks, cut_offs
+from postroom.base.policy import cut_offs
 from postroom.base.policy.backlog import (
     FLOOD,
     MIN_FLOOD,
@@ -22,19 +22,17 @@ from postroom.base.policy.backlog import (
     much_slower,
     slowdown,
 )
-from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
+from postroom.base.policy.checks import Bounds, CheckState, Level
 from postroom.base.policy.delays import is_old_pause
-from postroom.base.policy.failures import fails_intermittently, together
 from postroom.base.policy.report import (
     ExecutorReport,
     KeyShare,
     WorkerReport,
-    backlog,
     busiest,
     main_occupant,
     pooled,
 )
-from postroom.base.problem import Problem, with_errors
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -43,11 +41,11 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.attempt import values_of
 from postroom.core.queues import registry
-from postroom.operate.events import AuditEntry
+from postroom.operate.events.audit import AuditEntry
 from postroom.operate.health.bottlenecks import held_back
 from postroom.operate.health.check_texts import occupied_by
 from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.run_checks import WITHOUT_WORKER_REMEDY, is_abandoned, judged, level_without_worker
+from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge, level_without_worker
 
 KEY_SAMPLE: Final = 200
 """The number of ready events whose keys and names are counted."""
@@ -57,36 +55,12 @@ BURST_OVER: Final = 10.0
 """The least seconds without a new event after which a burst counts as over."""
 
 
-def of_checks(state: ListedQueue, bounds: Bounds, silenced: bool) -> list[Problem]:
-    """Returns what the checks ``worker`` and ``queues`` find: the queue's worst problem, and its dead letters.
-    ``silenced`` says that no consumer can be asked."""
-    found = [
-        structs.replace(each, queue=state.queue, count=_count(state, each.state))
-        for each in judged(state, (checks.working, checks.waiting, checks.letters), bounds)
-        if each.level and not (silenced and each.state is CheckState.NO_ANSWER)
-    ]
-    if fails_intermittently(state.failures):
-        found = [each for each in found if each.state is not CheckState.FAILING]
-    letters = [each for each in found if each.state is CheckState.DEAD_LETTERS]
-    others = [each for each in found if each not in letters]
-    others.sort(key=lambda each: (-SEVERITY.index(each.level), not each.alerts))
-    errors = together(state.failures).errors
-    with_error = CheckState.FAILING, CheckState.DEAD_LETTERS
-    return [with_errors(each, errors) if each.state in with_error else each for each in (*others[:1], *letters)]
-
-
-def _count(state: ListedQueue, kind: CheckState) -> int:
-    if state.figures is None:
-        return 0
-    return state.figures.dead if kind is CheckState.DEAD_LETTERS else backlog(state.figures.ready, state.reports)
-
-
 def without_worker(state: ListedQueue) -> Iterator[Problem]:
     """Yields a problem if a queue for which the application has no worker is abandoned. Anything else about such a
     queue concerns the application that consumes it."""
     if not is_abandoned(state.figures):
         return
-    for problem in of_checks(state, Bounds(), silenced=False):
+    for problem in judge(state, Bounds()):
         if problem.state is CheckState.NO_CONSUMERS:
             what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
             yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)

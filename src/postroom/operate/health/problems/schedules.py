@@ -14,6 +14,7 @@ from postroom.base.policy.failures import MANY, since_success, together
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Stream
 from postroom.core.consumer.schedule_publisher import Record, stream_of
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
@@ -40,7 +41,7 @@ def read(broker: Broker) -> Schedules:
     at, due = datetime.now(UTC), {}
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = broker.newest(stream_of(queue)).decode(Record)
+            record = Stream(broker, stream_of(queue), Record).latest()
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
                 due[queue] = assignment.schedule.after(record.due)
     extensions = current().extensions.select(Extension.schedules)

@@ -19,7 +19,7 @@ from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, TO
-from postroom.operate.events import DATABASE_TIMEOUT
+from postroom.operate.events.outbox import DATABASE_TIMEOUT
 
 LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
 """Seconds without a heartbeat, after which the live servers count as down."""

@@ -1,0 +1,128 @@
+"""Deletes waiting events, and tells the history and the extensions, so that nobody waits for them in vain."""
+
+import logging
+import os
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome, Outcome
+from postroom.brokers.base import Broker
+from postroom.brokers.questions import ANSWER_TIMEOUT
+from postroom.core.queues import registry
+from postroom.core.runtime.ending import Cause, Ending, Interest
+from postroom.core.runtime.runtime import current
+from postroom.errors import PostroomError
+
+log = logging.getLogger("postroom")
+
+CANCELLED: Final = "it was cancelled"
+MAX_REPORTED: Final = 100_000
+MAX_REPORTED_BYTES: Final = 200_000_000
+"""Limits on the deleted events that one operation remembers. A purge deletes further ones without reading them."""
+
+
+def extension_names(queue: str) -> tuple[str, ...]:
+    """Returns the built-in extensions that may keep state for the queue's events. Its worker may be unknown here."""
+    assignment = registry.find_assignment(queue)
+    return current().extensions.stateful + (() if assignment is None else assignment.extensions)
+
+
+class DeletedEvents:
+    """Collects the events that a broker deletes, with ``add`` as its ``on_deleted``. It reports them when its block
+    is left, so that the deletion is not held up."""
+
+    def __init__(self, broker: Broker, queue: str, reason: str = CANCELLED) -> None:
+        self.events: dict[str, Message] = {}
+        self._broker = broker
+        self._queue = queue
+        self._reason = reason
+        self._bytes = 0
+
+    def add(self, events: list[Message]) -> bool:
+        for event in events:
+            if self._has_room():
+                self.events[event.id] = event
+                self._bytes += len(event.body)
+        return self._has_room()
+
+    def _has_room(self) -> bool:
+        return len(self.events) < MAX_REPORTED and self._bytes < MAX_REPORTED_BYTES
+
+    def __enter__(self) -> "DeletedEvents":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if not self._has_room():
+            log.warning(
+                "%s: only the first %d deleted events are recorded as cancelled", self._queue, len(self.events)
+            )
+        report_cancelled(self._broker, self._queue, list(self.events.values()), Cause.DELETED, self._reason)
+
+
+def cancel_now(broker: Broker, queue: str, event_id: str, running: bool) -> CancelOutcome:
+    """Cancels an event in the broker, and reports that. Raises BrokerError."""
+    deleted = DeletedEvents(broker, queue)
+    outcome = broker.cancel(queue, event_id, running, deleted.add)
+    if outcome in (CancelOutcome.CANCELLED, CancelOutcome.MARKED):
+        event = deleted.events.get(event_id) or _unread(event_id)
+        report_cancelled(broker, queue, [event], Cause.DELETED if outcome else Cause.MARKED)
+    return outcome
+
+
+def report_if_deleted(broker: Broker, queue: str, event_id: str, running: bool) -> None:
+    """Reports an event whose cancellation a transaction has written into the broker, after that transaction has
+    ended. It may have been rolled back, or the event may have started before the commit."""
+    try:
+        if broker.find(queue, event_id) is not None:
+            return
+        reports = [] if running else broker.reports({queue: 0}, ANSWER_TIMEOUT)
+    except PostroomError as error:
+        log.warning("%s %s may be cancelled, which cannot be recorded: %s", queue, event_id, error)
+        return
+    if all(started.event != event_id for report in reports for started in report.running):
+        report_cancelled(broker, queue, [_unread(event_id)], Cause.MARKED)
+
+
+def report_cancelled(
+    broker: Broker, queue: str, events: Sequence[Message], cause: Cause, reason: str = CANCELLED
+) -> None:
+    """Tells the history and the extensions. A failure is only logged, because the events are gone in any case."""
+    if not events:
+        return
+    try:
+        _record(broker, queue, events, reason)
+    except PostroomError as error:
+        log.warning("the history lacks that %s %s was cancelled: %s", queue, events[0].id, error)
+    interests = Interest.ALL, Interest.UNSEEN
+    for extension in current().extensions.interested(queue, interests, extension_names(queue)):
+        try:
+            for event in events:
+                extension.on_ended(Ending(broker, queue, event, cause, reason))
+        except Exception:
+            log.exception("%s %s is cancelled, but whoever waits for it was not told", queue, event.id)
+
+
+def _unread(event_id: str) -> Message:
+    return Message(event_id, b"", {}, 0.0)
+
+
+def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str) -> None:
+    import socket  # a process that only publishes does not need these
+
+    from postroom.core.history.attempt import RecordedAttempt, storable
+    from postroom.core.history.store import store_of
+
+    now, host = time.time(), storable(socket.gethostname())
+    attempts = []
+    for event in events:
+        attempt = RecordedAttempt(queue, event.id, now, None, "dropped", host=host, pid=os.getpid(), error=reason)
+        attempt.final = Outcome.CANCELLED
+        attempt.attempt += h.number(event.headers, h.ATTEMPTS)
+        attempt.published = event.published
+        attempt.name = h.name_of(event.headers)
+        attempt.parent_queue, attempt.parent_id = h.parent_of(event.headers)
+        attempts.append(attempt)
+    store_of(broker).add(attempts)

@@ -1,0 +1,134 @@
+"""Looks an event up. ``status``, ``result``, ``postroom event`` and the dashboard are views of its answer.
+
+No store knows every event. The broker and its consumers have those that have not ended, and dead letters. The table
+``results`` has flows and kept results. The history has the last attempt of the others.
+"""
+
+import logging
+from contextlib import suppress
+
+from msgspec import Struct
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
+from postroom.base.wire.states import EventState, Outcome
+from postroom.errors import PostroomError
+from postroom.extend import Broker, Browsed, MissingQueue, current, store_of
+
+from .flows.record import SUSPENDED, stored_in
+from .flows.signals import has_flow
+from .results.outcomes import kept_for, stored_outcome
+from .results.results import results_of
+from .results.states import FlowState
+from .results.stored_outcome import StoredOutcome
+
+log = logging.getLogger("postroom")
+
+
+class EventFacts(Struct):
+    """How an event stands. The first fields are those of ``EventStatus``. ``found`` is the event as the broker has
+    shown it, and ``stored`` its row in ``results``. ``is_guess`` marks an event that RabbitMQ may hold."""
+
+    state: EventState
+    outcome: Outcome | None = None
+    attempt: int = 1
+    error: str = ""
+    due: float | None = None
+    progress: Progress | None = None
+    found: Browsed | None = None
+    stored: StoredOutcome | None = None
+    is_guess: bool = False
+
+
+def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
+    """Returns where an event is, or how it has ended. Raises BrokerError."""
+    facts = _in_stores(broker, queue, event_id) or in_history(broker, queue, event_id)
+    if facts is None and not broker.shows_events:
+        with suppress(MissingQueue):
+            if kept_for(queue) and broker.figures(queue).ready:
+                return EventFacts(EventState.READY, is_guess=True)  # It has not ended, so it is probably among them.
+        facts = _in_stores(broker, queue, event_id)  # It may have been on its way to a consumer.
+    return facts or EventFacts(EventState.UNKNOWN)
+
+
+def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
+    """Returns how the history says that an event has ended, or None if it does not say so or cannot be read."""
+    try:
+        attempt = store_of(broker).last_attempt(queue, event_id)
+    except PostroomError as error:
+        log.debug("the history of %s %s cannot be read: %s", queue, event_id, error)
+        return None
+    if attempt is None or attempt.final_outcome is None:
+        return None
+    if attempt.final_outcome is Outcome.SUCCEEDED and has_flow(queue) and not attempt.ending:
+        return None  # The flow has only begun to wait.
+    return EventFacts(EventState.UNKNOWN, attempt.final_outcome, attempt.attempt, attempt.error)
+
+
+def _in_stores(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
+    stored = stored_outcome(broker, queue, event_id)
+    # A flow ignores further events with its id. A job's dead letter may have been requeued, or its id reused.
+    if stored is not None and stored.is_flow and stored.row.state in (*SUSPENDED, FlowState.DONE):
+        return _from_row(broker, queue, event_id, stored)
+    facts = _in_broker(broker, queue, event_id)
+    if facts is not None and not _is_leftover(facts, stored):
+        facts.stored = stored
+        return facts
+    stored = stored_outcome(broker, queue, event_id)  # It may have ended meanwhile.
+    return None if stored is None else _from_row(broker, queue, event_id, stored)
+
+
+def _is_leftover(facts: EventFacts, stored: StoredOutcome | None) -> bool:
+    """Returns whether the broker has only the timer of a dead flow's sleep, or a dead letter of an earlier event."""
+    if stored is None or facts.found is None:
+        return False
+    if facts.state is EventState.DELAYED:
+        return stored.row.state == FlowState.DEAD
+    died = h.moment(facts.found.message.headers, h.DIED) or 0.0
+    return facts.state is EventState.DEAD and stored.outcome is Outcome.SUCCEEDED and died < stored.row.at
+
+
+def _in_broker(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
+    try:
+        held = broker.look_in_hand(queue, event_id)
+    except MissingQueue:
+        return None
+    if held is not None:
+        state = EventState.RUNNING if held.running else EventState.READY
+        return EventFacts(state, attempt=held.attempt, error=held.error, progress=held.progress)
+    found = broker.find(queue, event_id)
+    if found is None:
+        return None
+    headers = found.message.headers
+    attempts = h.number(headers, h.ATTEMPTS)
+    if found.state is EventState.DEAD:
+        return EventFacts(found.state, Outcome.FAILED, attempts, h.text(headers, h.REASON), found=found)
+    state = EventState.RUNNING if found.state is EventState.IN_HAND else found.state
+    due = found.due if state is EventState.DELAYED else None
+    return EventFacts(state, None, attempts + 1, h.text(headers, h.LAST_ERROR), due, found=found)
+
+
+def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) -> EventFacts | None:
+    """Returns what an event's row says, or None for a running flow, which the broker knows better."""
+    row = stored.row
+    if row.state == FlowState.RUNNING:
+        return None
+    if row.state == FlowState.DEAD:
+        return EventFacts(EventState.DEAD, Outcome.FAILED, error=stored_in(row).record.reason, stored=stored)
+    if stored.outcome is not None:
+        states = {Outcome.SUCCEEDED: EventState.DONE, Outcome.FAILED: EventState.DEAD}
+        return EventFacts(
+            states.get(stored.outcome, EventState.UNKNOWN), stored.outcome, error=stored.error, stored=stored
+        )
+    record = stored_in(row).record
+    suspension = record.suspension
+    if record.can_resume:
+        return EventFacts(EventState.READY, stored=stored)
+    if row.state == FlowState.SLEEPING:
+        due = max(0.0, (suspension.until or 0.0) - current().clock())
+        return EventFacts(EventState.DELAYED, due=due, stored=stored)
+    facts = EventFacts(EventState.WAITING, stored=stored)
+    if suspension.items > 1:
+        done = results_of(broker, queue).count_items(event_id, suspension.operation)
+        facts.progress = Progress(done, suspension.items)
+    return facts

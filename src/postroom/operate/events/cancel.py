@@ -1,0 +1,52 @@
+"""Cancels and purges events for commands and the dashboard. All functions raise BrokerError."""
+
+from collections.abc import Callable
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.states import CancelOutcome
+from postroom.brokers.base import Broker
+from postroom.brokers.questions import Unconfirmed
+from postroom.core.publish.cancel import cancel
+from postroom.core.queues.deleted_events import MAX_REPORTED, DeletedEvents
+from postroom.core.runtime.extension import CancelRequest
+from postroom.extensions.flows.record import SUSPENDED, stored_in
+from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.states import FlowState
+
+
+def cancel_waiting_event(broker: Broker, queue: str, event_id: str) -> CancelOutcome:
+    """Cancels an event that is not running, or a flow that has begun, even one that waits without an event. Raises
+    Unconfirmed if it may still run, because its consumer does not answer."""
+    outcome = cancel(CancelRequest(queue, event_id, broker=broker))
+    if outcome is CancelOutcome.UNCONFIRMED:
+        raise Unconfirmed(queue, event_id)
+    return outcome
+
+
+def cancel_waiting_events(broker: Broker, queue: str, which: Callable[[Message], bool]) -> int:
+    """Cancels waiting events in one pass, as ``Broker.cancel_many`` does. The queue must have no flow."""
+    with DeletedEvents(broker, queue) as deleted:
+        return broker.cancel_many(queue, lambda event: h.RUNNER not in event.headers and which(event), deleted.add)
+
+
+def purge_queue(broker: Broker, queue: str) -> int:
+    """Deletes the ready and delayed events, and the flows that wait without one. Returns how many."""
+    stored = results_beside(broker, queue)
+    with DeletedEvents(broker, queue, "its queue was purged") as deleted:
+        number = broker.purge(queue, deleted.add)
+        if stored is None:
+            return number
+        for state in SUSPENDED:
+            for flow_id, row in stored.flows(state, MAX_REPORTED):
+                deleted.add([stored_in(row).record.event or Message(flow_id, b"", {}, row.at)])
+        return number + stored.forget_flows(*SUSPENDED)
+
+
+def purge_dead_letters(broker: Broker, queue: str) -> int:
+    """Deletes the queue's dead letters and the stored state of its dead flows. Returns the number of letters."""
+    deleted = broker.purge_dead(queue)
+    stored = results_beside(broker, queue)
+    if stored is not None:
+        stored.forget_flows(FlowState.DEAD)
+    return deleted

@@ -1,0 +1,33 @@
+"""Finishes the result of a task whose event has ended without its worker's knowledge."""
+
+import logging
+
+from django.core.exceptions import SuspiciousOperation
+from django.utils import timezone
+
+from .api import TaskResultStatus, task_finished
+from .models import StoredResult
+from .queues import task_queues
+from .results import load, save, to_task_error
+
+log = logging.getLogger(__name__)
+
+
+def mark_as_failed(queue: str, task_id: str, error: BaseException, may_be_running: bool) -> None:
+    """Gives an unfinished task the status FAILED, which is the only other final one that Django has. The task was
+    cancelled, has expired, has killed its process, or could not be imported."""
+    task_queue = task_queues.get(queue)
+    if task_queue is None or task_queue.backend.keep <= 0:
+        return
+    unfinished = [TaskResultStatus.READY, TaskResultStatus.RUNNING] if may_be_running else [TaskResultStatus.READY]
+    row = StoredResult._default_manager.filter(pk=task_id)
+    if not row.filter(status__in=unfinished).update(status=TaskResultStatus.FAILED, finished_at=timezone.now()):
+        return
+    try:
+        result = load(row.get())
+    except (ImportError, SuspiciousOperation) as problem:
+        log.warning("task %s has failed, and its error cannot be stored: %s", task_id, problem)
+        return
+    result.errors.append(to_task_error(error))
+    save(result, task_queue.backend.keep)
+    task_finished.send_robust(type(task_queue.backend), task_result=result)
