@@ -68,3 +68,9 @@ def test_revoking_and_inspecting(caller, caplog):
     caller.until(lambda: "by stamp" in caller.ran())
     app.control.revoke_by_stamped_headers({"batch": "b3"}, terminate=True)
     caller.until(lambda: inspect.active() == {NODE: []})
+
+
+def test_a_command_that_cancels_a_task_revokes_it(caller):
+    waiting = record.apply_async(["waiting"], countdown=600)
+    assert caller.command("cancel", "celery.celery", waiting.id).wait() == 0
+    assert waiting.state == "REVOKED"

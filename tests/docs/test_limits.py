@@ -49,6 +49,8 @@ def expected() -> dict[str, list[float]]:
         "a wait for newer code": of("base.policy.retry", "NEWER_CODE_TIMEOUT", unit=DAY),
         "an error and": of("base.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
         "an id in": of("extensions.inbox.cleanup", "KEPT", unit=DAY),
+        "events that one purge": of("core.queues.deleted_events", "MAX_REPORTED")
+        + of("core.queues.deleted_events", "MAX_REPORTED_BYTES", unit=10**6),
         "a [kept result]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "a [reply]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "replies that": of("brokers.pending", "MAX_PENDING"),

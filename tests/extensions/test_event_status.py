@@ -51,7 +51,7 @@ def test_an_event_without_a_kept_result(postroom: Room) -> None:
     assert event_status("orders", later).state == "delayed"
     assert 50 < (event_status("orders", later).due or 0) <= 60
     postroom.drain(raises=False)
-    assert event_status("orders", done) == EventStatus("unknown")
+    assert event_status("orders", done) == EventStatus("unknown", outcome="succeeded")
     dead = event_status("orders", fails)
     assert (dead.state, dead.attempt) == ("dead", 2)
     assert "ValueError: no luck" in dead.error
@@ -81,10 +81,12 @@ def test_results_are_kept(postroom: Room) -> None:
     postroom.drain(raises=False)
     assert event_status("reports", done) == EventStatus("done", result={"pages": 7})
     assert event_status("reports", wrong).state == "done"
-    assert "its result was not kept: a object is not JSON" in event_status("reports", wrong).error
+    assert "its result was not kept: the result is not JSON" in event_status("reports", wrong).error
     found = broker().find("reports", buried)
     assert found is not None
-    assert str(found.headers[TRACEBACK]).startswith(f'Traceback (most recent call last):\n  File "{__file__}"')
+    assert str(found.message.headers[TRACEBACK]).startswith(
+        f'Traceback (most recent call last):\n  File "{__file__}"'
+    )
 
 
 def test_an_event_whose_result_is_too_large_is_done(postroom: Room, caplog: pytest.LogCaptureFixture) -> None:

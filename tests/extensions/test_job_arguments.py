@@ -249,7 +249,7 @@ def test_a_step_whose_result_cannot_be_stored_has_finished(postroom, parallel, i
     assert created == [7]
     if is_used:
         assert status.state == "dead"
-        assert "step 'create' is done, but its result cannot be used: a object is not JSON" in status.error
+        assert "step 'create' is done, but its result cannot be used: the result is not JSON" in status.error
         rewind_flow(sell, flow_id, "create")
         assert sell.result(flow_id) == 8
     else:

@@ -25,7 +25,7 @@ def settings_for(args: Any) -> Settings:
         sys.path.insert(0, here)
     runtime.override(app=args.app, broker=args.broker)
     configuration = runtime.current().configuration
-    if args.verb != "doctor":  # which lists them among its findings
+    if getattr(args, "verb", "") != "doctor":  # which lists them among its findings
         configuration.warn_of_unknown_variables()
     if configuration.awaits_database():
         return Settings(app=configuration.app())  # the others are checked after the import

@@ -2,6 +2,8 @@
 
 from typing import Any, Literal, cast
 
+from msgspec import structs
+
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.event import Progress
@@ -49,6 +51,10 @@ class EventStatus(ResponseStruct, frozen=True):
     progress: Progress | None = None
     result: Any = None
     outcome: Literal["succeeded", "failed", "cancelled", "dropped"] | None = None
+
+    def __post_init__(self) -> None:
+        if self.outcome is None and self.state in ("done", "dead"):
+            structs.force_setattr(self, "outcome", "succeeded" if self.state == "done" else "failed")
 
 
 def event_status(queue: QueueLike, event_id: str) -> EventStatus:

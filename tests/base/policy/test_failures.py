@@ -1,6 +1,8 @@
 """When a worker is said to fail with every event."""
 
-from postroom.base.policy.failures import Failures, always_failing, needs_newer_code
+import pytest
+
+from postroom.base.policy.failures import Failures, always_failing, endless_retries, needs_newer_code
 
 
 def _of(now: float, *consumers: Failures) -> list[tuple[str, int]]:
@@ -60,3 +62,28 @@ def test_events_that_need_newer_code_come_back_or_have_found_it() -> None:
     old.newer(0.0)
     assert needs_newer_code([new.report(599.0), old.report(599.0)])
     assert not needs_newer_code([new.report(601.0), old.report(601.0)])
+
+
+def _retrying(events, every, seconds):
+    consumer = Failures()
+    for now in range(0, seconds + 1, every):
+        for event in range(events):
+            consumer.retried(now, str(event), "summarize", "the API answers 429", every)
+    return consumer
+
+
+@pytest.mark.parametrize(
+    ("events", "every", "seconds", "is_problem"),
+    [(10, 1, 30, False), (10, 1, 60, True), (4, 60, 360, True), (1, 5, 1800, False), (1, 60, 3600, True)],
+)
+def test_endless_retries(events, every, seconds, is_problem):
+    assert bool(endless_retries([_retrying(events, every, seconds).report(seconds)])) is is_problem
+
+
+def test_retries_end_with_a_success_of_their_own_job_or_when_the_events_are_gone():
+    consumer = _retrying(10, 1, 60)
+    consumer.end_retries(["another"])
+    assert [retries.name for retries in endless_retries([consumer.report(61)])] == ["summarize"]
+    assert endless_retries([consumer.report(600)]) == []
+    consumer.end_retries(["summarize"])
+    assert endless_retries([consumer.report(61)]) == []

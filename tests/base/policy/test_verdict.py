@@ -242,7 +242,9 @@ def test_a_request_that_fails_is_done(kind: FailureKind) -> None:
 
 
 def test_a_request_is_retried_up_to_its_deadline() -> None:
-    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(message(generation=1, **ASKED).headers, 9.9)
+    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(
+        message(generation=1, retries=1, **ASKED).headers, 9.9
+    )
     assert after(FailureKind.RETRY, message(**ASKED), 10.0) == Ack()
     assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), Reschedule)
 
@@ -269,7 +271,7 @@ def test_a_buried_request_is_none_any_more() -> None:
     ],
 )
 def test_an_error_by_name(kind: FailureKind, error: str, name: str, text: str) -> None:
-    assert reply_to_failure(kind, error, Ack()) == of_error(name, text)
+    assert reply_to_failure(kind, ErrorInfo.from_stored(error), Ack()) == of_error(name, text)
 
 
 def test_nothing_while_it_is_retried_or_nobody_waits() -> None:

@@ -16,6 +16,7 @@ AS_JSON = {
     "due": None,
     "progress": {"done": 1, "total": 4, "text": "page 1"},
     "result": None,
+    "outcome": None,
 }
 
 

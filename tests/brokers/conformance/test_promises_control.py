@@ -416,10 +416,10 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     consumer.unsubscribe(queue)
     consumer.bury(dies, {past.REASON: "too old"})
     assert (found := broker.find(queue, delayed.id)) is not None
-    assert (found.state, found.headers, found.body) == ("delayed", {"shop": "7"}, delayed.body)
+    assert (found.state, found.message.headers, found.message.body) == ("delayed", {"shop": "7"}, delayed.body)
     assert 2900 < found.due <= 3001
     assert (found := broker.find(queue, dead.id)) is not None
-    assert (found.state, found.headers) == ("dead", {past.REASON: "too old"})
+    assert (found.state, found.message.headers) == ("dead", {past.REASON: "too old"})
     if site.can.shows_events:
         found_in = [(its := broker.find(queue, each.id)) and its.state for each in (held, ready)]
         assert found_in == ["in hand", "ready"]

@@ -92,13 +92,13 @@ class Stock:
         found = broker.find(self.queue, message.id)
         assert found is not None, "a delayed event was not found"
         assert found.state is EventState.DELAYED
-        assert essence(Message(message.id, found.body, found.headers, 0)) == essence(message)
+        assert essence(Message(message.id, found.message.body, found.message.headers, 0)) == essence(message)
         self._check_due(found.due, delay)
 
     def find_dead(self, broker: Broker, draw: random.Random) -> None:
         found = broker.find(self.queue, draw.choice(self.dead).id)
         assert found is not None, "a dead letter was not found"
-        assert (found.state, found.headers[past.ATTEMPTS]) == (EventState.DEAD, 3)
+        assert (found.state, found.message.headers[past.ATTEMPTS]) == (EventState.DEAD, 3)
 
     def find_ready(self, broker: Broker, draw: random.Random) -> None:
         found = broker.find(self.queue, draw.choice(self.ready).id)

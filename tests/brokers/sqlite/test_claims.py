@@ -63,8 +63,8 @@ def test_a_purge_meets_events_that_become_due_meanwhile(
     broker.publish("q", messages(2), 0.1, 30)
     delete = broker._delete
 
-    def delete_late(queue: str, table: str, which: str) -> int:
-        deleted = delete(queue, table, which)
+    def delete_late(queue: str, table: str, which: str, on_deleted) -> int:
+        deleted = delete(queue, table, which, on_deleted)
         broker.publish("other", messages(1), 0, 30)
         return deleted
 

@@ -78,7 +78,7 @@ def test_an_operator_learns_that_a_consumer_does_not_answer(simulated: Simulated
     consumer.send_signal(signal.SIGSTOP)
     with pytest.raises(BrokerError, match="has not confirmed"):
         command(simulated.broker, "plain", event)
-    assert command(simulated.broker, "plain", "unknown") is False
+    assert not command(simulated.broker, "plain", "unknown")
     consumer.send_signal(signal.SIGCONT)
 
 

@@ -152,7 +152,7 @@ def test_a_task_that_was_about_to_start_runs_however_often_it_is_redelivered(sim
     tasks.finish()
     simulated.broker.links["node-0"].latency = 0.3  # the start is recorded, but the consumer does not learn that
     tasks.linked("a").delay()
-    simulated.until(lambda: STARTED in simulated.broker.find(QUEUE, "a").headers)
+    simulated.until(lambda: STARTED in simulated.broker.find(QUEUE, "a").message.headers)
     tasks.consumer()
     for seconds in outages:
         simulated.broker.cut("node-0")

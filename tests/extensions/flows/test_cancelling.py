@@ -15,8 +15,10 @@ from postroom import (
     notify_flow,
     queue_json_publish,
 )
+from postroom.base.wire.states import CancelOutcome
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import broker, current
+from postroom.extend import CancelRequest
 from postroom.extensions.flows.cancelling import cancel
 from postroom.extensions.flows.signals import cancel_now
 from postroom.extensions.flows.store import FlowStore
@@ -70,7 +72,7 @@ def test_a_flow_that_reaches_its_last_step_during_the_call_is_not_reported_as_ca
     @flow("shop")
     def sell(run):
         run.wait_for("paid")
-        run.step(lambda: effects.append(cancel_now(store, event, False, waiting)))
+        run.step(lambda: effects.append(cancel_now(store, event, False, waiting).answer))
 
     event = queue_json_publish("shop", None)
     postroom.drain()
@@ -107,10 +109,10 @@ def test_a_flow_that_begins_during_the_call_does_not_outrun_the_signal(postroom)
 
     def begin_while_the_broker_cancels():
         postroom.drain()
-        return True
+        return CancelOutcome.CANCELLED
 
     event = queue_json_publish("shop", None)
-    assert cancel(broker(), "shop", event, False, begin_while_the_broker_cancels) is True
+    assert cancel(broker(), CancelRequest("shop", event), begin_while_the_broker_cancels)
     assert broker().purge("shop.signals") == 1  # The signal does not arrive in time.
     notify_flow("shop", event, "paid")
     postroom.drain()

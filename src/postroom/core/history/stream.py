@@ -120,7 +120,7 @@ class StreamSegments:
             (entry.offset, entry.message.id) == (known.offset, known.message.id) for entry in entries
         ):
             self._forget()  # This is the first read, or the stream was replaced.
-            self._oldest = max(0, newest.offset - FIRST_PAGE)
+            self._oldest = max(0, newest.offset - min(PAGE, FIRST_PAGE))
             entries = self._read(self._oldest, newest.offset)
         self._add(entries)
         self._newest = entries[-1]

@@ -7,7 +7,6 @@ from typing import Any
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.states import CancelOutcome
 from postroom.core.queues import registry
-from postroom.core.queues.deleted_events import cancel_now, extension_names
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
@@ -66,6 +65,8 @@ async def acancel_event(
 
 def cancel(request: CancelRequest) -> CancelOutcome:
     """Cancels an event, with whatever its extensions do for that."""
+    from postroom.core.queues.deleted_events import extension_names  # a process that only publishes does not need it
+
     proceed: Callable[[], CancelOutcome] = partial(_delete, request)
     for extension in reversed(current().extensions.select(Extension.cancel, extension_names(request.queue))):
         proceed = partial(extension.cancel, request, proceed)
@@ -73,6 +74,8 @@ def cancel(request: CancelRequest) -> CancelOutcome:
 
 
 def _delete(request: CancelRequest) -> CancelOutcome:
+    from postroom.core.queues.deleted_events import cancel_now
+
     queue, event_id, running = request.queue, request.event_id, request.running
     if request.connection is not None:
         from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this

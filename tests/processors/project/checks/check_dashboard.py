@@ -17,6 +17,7 @@ from django.utils.html import escape
 from postroom import Bury, Queue, assign_queue, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.states import CancelOutcome
 from postroom.core.consumer.metrics_records import (
     METRICS,
     Counts,
@@ -256,10 +257,10 @@ def test_waiting_events_are_shown_and_delayed_ones_cancelled(root: Client, staff
     assert "for ada" in text(root, "/queues/queue/orders/waiting/")
 
 
-@pytest.mark.parametrize(("answer", "known"), [(True, True), (None, True), (False, False)])
+@pytest.mark.parametrize(("answer", "known"), [("CANCELLED", True), ("MARKED", True), ("TOO_LATE", False)])
 def test_a_cancellation_that_the_broker_only_notes_is_recorded(root, postroom, monkeypatch, caplog, answer, known):
     event = queue_json_publish("orders", "for bob")
-    monkeypatch.setattr(broker(), "cancel", lambda *_: answer)
+    monkeypatch.setattr(broker(), "cancel", lambda *_: CancelOutcome[answer])
     monkeypatch.setattr(broker(), "deletes_events", False)
     root.post("/queues/queue/orders/waiting/", {"cancel": event})
     assert (f"has cancelled {event}" in caplog.text) == known

@@ -86,7 +86,8 @@ def test_an_event_that_is_not_published_yet_waits(db: None) -> None:
     its = address(Client(), "in a transaction")
     assert Client().get(its).json()["state"] == "ready"
     assert asyncio.run(AsyncClient().get(its)).json()["state"] == "ready"
-    assert Client().get(its + "&seen=running").json()["state"] == "unknown"
+    after = [Client().get(f"{its}&seen={seen}").json()["state"] for seen in ("running", "ending", "ended")]
+    assert after == ["ending", "ended", "unknown"]
 
 
 def test_an_old_event_that_is_unknown_has_ended(db: None, monkeypatch: pytest.MonkeyPatch) -> None:

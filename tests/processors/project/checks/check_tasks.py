@@ -13,9 +13,10 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
 from site_ import tasks  # type: ignore[import-not-found]
 
-from postroom import NeedsNewerCode, RetryRule, queue_json_publish
+from postroom import Drop, NeedsNewerCode, RetryRule, cancel_event, queue_json_publish
 from postroom.base.wire.headers import TIMEOUT
 from postroom.core.runtime.runtime import broker
+from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
 from postroom.processors.hourly import hourly
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
@@ -364,7 +365,7 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
     postroom.published("tasks.default")  # this simulates the commit
     found = broker().find("tasks.default", result.id)
     assert found is not None
-    assert found.headers[TIMEOUT] == 7
+    assert found.message.headers[TIMEOUT] == 7
 
 
 @passes_options_on
@@ -380,3 +381,19 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
 def test_wrong_options_of_a_task_are_refused(backend: str, options: dict[str, Any], said: str) -> None:
     with pytest.raises(InvalidTask, match=said):
         tasks.task(backend=backend, **options)(tasks.add.func)
+
+
+@pytest.mark.parametrize("how", ["cancel_event", "command", "purge"])
+def test_a_cancelled_task_is_finished(postroom: Any, how: str) -> None:
+    result = tasks.add.enqueue(1)
+    postroom.published("tasks.default")  # this simulates the commit
+    if how == "cancel_event":
+        cancel_event("tasks.default", result.id)
+    elif how == "command":
+        cancel_waiting_event(broker(), "tasks.default", result.id)
+    else:
+        purge_queue(broker(), "tasks.default")
+    postroom.drain()
+    result.refresh()
+    assert (result.status, result.is_finished) == (FAILED, True)
+    assert result.errors[-1].exception_class is Drop

@@ -1,0 +1,26 @@
+"""Questions to RabbitMQ share their connections."""
+
+from contextlib import closing
+
+from postroom.base.wire.message import Message, new_id
+from postroom.brokers.connect import connect
+from postroom.brokers.rabbitmq import broker as rabbitmq
+from postroom.extensions.locate import locate
+
+
+def test_polling_a_status_opens_no_connection(rabbit_vhost, monkeypatch):
+    opened, real_connect = [], rabbitmq.connect
+
+    def counting(*arguments):
+        opened.append(arguments[2])
+        return real_connect(*arguments)
+
+    monkeypatch.setattr(rabbitmq, "connect", counting)
+    with closing(connect(rabbit_vhost)) as broker:
+        broker.declare("exports")
+        broker.add_dead("exports", [Message("buried", b"1", {}, 1.0)])
+        locate(broker, "exports", new_id())
+        opened.clear()
+        assert {locate(broker, "exports", new_id()).state for _ in range(5)} == {"unknown"}
+        assert locate(broker, "exports", "buried").outcome == "failed"
+    assert opened == []
