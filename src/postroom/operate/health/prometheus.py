@@ -17,7 +17,7 @@ from postroom.core.runtime.runtime import current, settings
 from postroom.errors import BrokerError
 from postroom.operate.events.outbox import OutboxState, read_outboxes
 
-from . import queue_state
+from . import service_checks
 from .listing import ListedQueue, QueueListing, list_queues
 from .metrics import MetricsReader
 from .problems import ProblemFinder
@@ -53,7 +53,7 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
     parts.append(problems(finder.find(listed if up else None)))
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
-        measures = queue_state.check_live_servers([("127.0.0.1", settings().live_port)]).measures
+        measures = service_checks.check_live_servers([("127.0.0.1", settings().live_port)]).measures
         clients = [({"server": each.label.removesuffix(" clients")}, each.value) for each in measures]
         parts.append(_family("live_connections", "gauge", "Browsers connected to the live server.", clients))
     return "".join(parts)
