@@ -3,7 +3,7 @@
 import socket
 
 import pytest
-from celery import chain
+from celery import Celery, chain
 
 from .caller import calling
 from .published import app, record, spin
@@ -72,5 +72,6 @@ def test_revoking_and_inspecting(caller, caplog):
 
 def test_a_command_that_cancels_a_task_revokes_it(caller):
     waiting = record.apply_async(["waiting"], countdown=600)
-    assert caller.command("cancel", "celery.celery", waiting.id).wait() == 0
-    assert waiting.state == "REVOKED"
+    assert caller.command("cancel", "celery.celery", waiting.id, RESULT_BACKEND="postroom://").wait() == 0
+    reader = Celery("reader", broker="postroom://", backend="postroom://", set_as_current=False)
+    assert reader.AsyncResult(waiting.id).state == "REVOKED"

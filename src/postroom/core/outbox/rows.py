@@ -13,7 +13,6 @@ from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import OUTBOX
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.transactions import Transactions
-from postroom.core.queues.deleted_events import report_if_deleted
 from postroom.core.runtime.runtime import broker as current_broker
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError
@@ -122,6 +121,8 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
 def _report_deletion(queue: str, event_id: str, running: bool) -> None:
     """Reports a cancellation after its transaction, without blocking an event loop."""
     import asyncio
+
+    from postroom.core.queues.deleted_events import report_if_deleted  # a publish does not need it
 
     report = partial(report_if_deleted, current_broker(), queue, event_id, running)
     if (loop := asyncio._get_running_loop()) is None:
