@@ -33,8 +33,8 @@ BROKEN = {
     "mistyped/workers.py": "from postroom import assign_queue\n\nassign_queu('x')\n",
     "paths/__init__.py": "",
     "paths/queues.py": (
-        "from dataclasses import dataclass\nfrom pathlib import Path\nfrom postroom import Queue\n\n"
-        "@dataclass\nclass Scan:\n    file: Path\n\n"
+        "from dataclasses import dataclass\nfrom socket import socket\nfrom postroom import Queue\n\n"
+        "@dataclass\nclass Scan:\n    file: socket\n\n"
         "scans = Queue('scans', Scan)\n"
     ),
     "paths/workers.py": (
@@ -98,7 +98,8 @@ def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> N
     assert "torn.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named" in told
     assert f"NameError: name 'assign_queu' is not defined ({at}/mistyped/workers.py, line 3)" in told
     assert (
-        f"{at}/paths/queues.py:9: (postroom.E004) No event of queue 'scans' could be consumed: Scan.file is a Path, "
+        f"{at}/paths/queues.py:9: (postroom.E004) No event of queue 'scans' could be consumed: Scan.file is a "
+        "socket, "
         "which no JSON becomes"
     ) in told
     assert (

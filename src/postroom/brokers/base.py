@@ -43,6 +43,10 @@ class Broker(Publishing, Storage, Asking, Inspection, Administration, Diagnosis)
     ``give_back`` and ``peek`` may increase it too, and ``reschedule`` and ``bury`` are not atomic: a crash can leave
     both the event and its copy."""
 
+    keeps_lines = True
+    """Whether the broker decides from a queue's whole backlog which events may start (``keyed``). Otherwise each
+    consumer decides from the events that it holds."""
+
     file: "Path | None" = None
     """The file that stores the queues, if there is one."""
 

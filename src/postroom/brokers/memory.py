@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 from bisect import bisect_left, bisect_right, insort
@@ -18,6 +19,7 @@ from typing import Any
 from msgspec import Struct
 
 from postroom.base.finding import Finding
+from postroom.base.policy.report import KeyBacklog
 from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
@@ -30,25 +32,17 @@ from .base import Broker
 from .finding import risk
 from .interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from .interface.dead_letters import SweepAction
-from .interface.inspection import Browsed, Figures
+from .interface.inspection import Browsed, Figures, found_ready
+from .keyed import KeyedSubscription
+from .memory_lines import MemoryLines, QueuedEvent, QueueView, StoredLines
 from .pending import Pending
 from .polling import PollingReader
 from .questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
-from .session import Delivery, Listener, Session
+from .session import Delivery, KeyDemand, Listener, Session
 from .tables.results import InMemory
 
 STREAM_LENGTH = 100_000
 """The maximum number of entries in a stream."""
-
-
-class QueuedEvent(Struct, eq=False):
-    """A message in a queue. Ready events are sorted by ``place``, which puts urgent ones first. ``since`` is the time
-    at which the event became or will become ready."""
-
-    place: tuple[bool, int]
-    message: Message
-    since: float
-    returns: int = 0
 
 
 class Queue:
@@ -59,6 +53,7 @@ class Queue:
         self.delayed: list[QueuedEvent] = []
         self.dead: list[Message] = []
         self.paused = False
+        self.lines = StoredLines()
 
     def push(self, event: QueuedEvent) -> None:
         """Inserts an event among the ready ones, at its place."""
@@ -105,6 +100,9 @@ class MemoryBroker(Broker):
         return queue
 
     # Publishing.
+
+    def next_number(self) -> int:
+        return next(self._numbers)
 
     def declare(self, queue: str, keys: bool = False) -> None:
         with self.lock:
@@ -220,7 +218,8 @@ class MemoryBroker(Broker):
                 if any(event is other for other in held):
                     return Browsed(EventState.IN_HAND, copied(event.message))
                 due = max(0.0, event.since - self.clock())
-                return Browsed(EventState.DELAYED if due else EventState.READY, copied(event.message), due)
+                message = copied(event.message)
+                return Browsed(EventState.DELAYED, message, due) if due else found_ready(message, self.clock())
             letters = (letter for letter in reversed(state.dead) if letter.id == event_id)
             return next((Browsed(EventState.DEAD, copied(letter)) for letter in letters), None)
 
@@ -251,9 +250,9 @@ class MemoryBroker(Broker):
         with self.lock:
             ready = self.queue(queue).ready  # its consumer may have died since it answered
             ready[:] = [event for event in ready if event.message.id != event_id]
-            for held in (session.held[queue] for session in self.sessions):
-                for tag in [tag for tag, event in held.items() if event.message.id == event_id]:
-                    del held[tag]
+            for session in self.sessions:
+                for tag in [tag for tag, event in session.held[queue].items() if event.message.id == event_id]:
+                    session.delete(queue, tag)
             self.wake()
 
     def delayed(self, age: float = 0.0) -> int:
@@ -280,6 +279,8 @@ class MemoryBroker(Broker):
         return len(chosen)
 
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
+        with self.lock:
+            self.queue(queue).lines.clear()
         return self._delete_waiting(queue, lambda message: True, on_deleted)
 
     def purge_dead(self, queue: str) -> int:
@@ -359,6 +360,7 @@ class MemoryBroker(Broker):
         with self.lock:
             session = next(each for each in self.sessions if delivery.tag in each.held[delivery.queue])
             event = QueuedEvent((True, next(self._numbers)), copied(delivery.message), self.clock())
+            session.doubles.add(event)
             return session.hand_out(delivery.queue, event)
 
     def reset(self) -> None:
@@ -368,6 +370,7 @@ class MemoryBroker(Broker):
             self._streams.clear()
             for session in self.sessions:
                 session.held.clear()
+                session.keyed.clear()
             self.results = self._results  # a test may have replaced it
             self.results("DELETE FROM results", (), True)
             self._now, self.ahead = time.time, 0.0
@@ -384,7 +387,7 @@ class Subscription(Struct):
     ``paused`` is the state that was last reported to the listener."""
 
     prefetch: int = 0
-    limited: bool = False
+    keys: KeyDemand | None = None
     beyond: int = 0
     taken: int = 0
     paused: bool = False
@@ -392,13 +395,16 @@ class Subscription(Struct):
 
 class MemorySession(Session):
     """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag, and
-    ``thread`` runs its loop."""
+    ``thread`` runs its loop. ``number`` names it in the lines, which know nothing of its ``doubles``."""
 
     _tags = count(1)  # of all sessions, so that settling an event late finds nothing
 
     def __init__(self, broker: MemoryBroker, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         self.held: defaultdict[str, dict[int, QueuedEvent]] = defaultdict(dict)
         self.thread: int | None = None
+        self.number = 0
+        self.keyed: dict[str, KeyedSubscription] = {}
+        self.doubles: set[QueuedEvent] = set()
         self._broker = broker
         self._loop = loop
         self._listener = listener
@@ -409,15 +415,14 @@ class MemorySession(Session):
     async def open(self) -> None:
         self.thread = threading.get_ident()
         with self._broker.lock:
+            self.number = self._broker.next_number()
             self._broker.sessions.append(self)
         self.wake()
 
-    def subscribe(
-        self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0
-    ) -> None:
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         with self._broker.lock:
             state = self._subscriptions.setdefault(queue, Subscription())
-            state.prefetch, state.limited, state.beyond = prefetch, limited, beyond
+            state.prefetch, state.keys, state.beyond = prefetch, keys, beyond
         self.wake()
 
     def unsubscribe(self, queue: str) -> None:
@@ -430,20 +435,30 @@ class MemorySession(Session):
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         with self._broker.lock:
             for delivery in deliveries:
-                self._release(delivery)
-            if any(self._broker.queue(queue).ready for queue in {delivery.queue for delivery in deliveries}):
-                self._broker.wake()  # some of them may have waited for these
+                self.delete(delivery.queue, delivery.tag)
+            queues = {delivery.queue for delivery in deliveries}
+            if any(queue in self.keyed or self._broker.queue(queue).ready for queue in queues):
+                self._broker.wake()  # some events may have waited for these
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
+        queue = delivery.queue
         with self._broker.lock:
-            event = self._release(delivery)
-            if event is not None:
-                self._broker.put(delivery.queue, [copied(event.message, headers)], delay)
-        return event is not None
+            event, keyed = self.held[queue].get(delivery.tag), self.keyed.get(queue)
+            if event is None:
+                return False
+            if keyed is not None and keyed.demand.rules.retries_in_place(headers):
+                event.message, event.returns = copied(event.message, headers), 0
+                keyed.retried(event.number, delay)
+                self._return(queue, delivery.tag)
+                self._broker.wake()
+            else:
+                self.delete(queue, delivery.tag)
+                self._broker.put(queue, [copied(event.message, headers)], delay)
+        return True
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         with self._broker.lock:
-            event = self._release(delivery)
+            event = self.delete(delivery.queue, delivery.tag)
             if event is not None:
                 self._broker.queue(delivery.queue).dead.append(copied(event.message, headers))
         self._broker.wake()
@@ -462,15 +477,31 @@ class MemorySession(Session):
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         with self._broker.lock:
             for delivery in deliveries:
-                if (event := self._release(delivery)) is not None:
-                    self._broker.queue(delivery.queue).push(event)
+                if delivery.tag in self.held[delivery.queue]:
+                    self._return(delivery.queue, delivery.tag)
             self._broker.wake()
 
-    def _release(self, delivery: Delivery) -> QueuedEvent | None:
-        """Removes and returns a delivery's event if this session holds it. The caller holds the lock."""
-        return self.held[delivery.queue].pop(delivery.tag, None)
+    def delete(self, queue: str, tag: int) -> QueuedEvent | None:
+        """Removes and returns an event if this session holds it. The caller holds the lock."""
+        event = self.held[queue].pop(tag, None)
+        if event is not None and queue in self.keyed:
+            self.keyed[queue].deleted([event.number])
+        return event
+
+    def _return(self, queue: str, tag: int) -> None:
+        """Makes a held event ready again. The caller holds the lock."""
+        event = self.held[queue].pop(tag)
+        if event in self.doubles:  # with a new number it is filed like a new event
+            self.doubles.remove(event)
+            event.place = event.place[0], self._broker.next_number()
+        elif queue in self.keyed:
+            self.keyed[queue].returned([event.number])
+        self._broker.queue(queue).push(event)
 
     # Status
+
+    def key_backlog(self, queue: str) -> KeyBacklog | None:
+        return self.keyed[queue].backlog if queue in self.keyed else None
 
     async def owed(self, queue: str) -> int:
         return 0  # deliveries never stall: they arrive in the loop's next iteration
@@ -513,22 +544,54 @@ class MemorySession(Session):
             changed = [name for name, state in self._subscriptions.items() if state.paused != queues[name].paused]
             for name in changed:
                 self._subscriptions[name].paused = queues[name].paused
-            taken = [one for name, queue in queues.items() if not queue.paused for one in self._take(name, queue)]
-            due = min((queue.delayed[0].since for queue in queues.values() if queue.delayed), default=None)
+            taken = self._take_from_lines()
+            for name, queue in queues.items():
+                if not queue.paused and self._subscriptions[name].keys is None:
+                    taken += self._take(name, queue)
+            delays = [queue.delayed[0].since for queue in queues.values() if queue.delayed]
+            due = min([*delays, *(keyed.timer for keyed in self.keyed.values())], default=math.inf)
             if self._timer is not None:
                 self._timer.cancel()
-            if due is not None:
+            if due < math.inf:
                 self._timer = self._loop.call_later(max(0.001, due - self._broker.clock()), self.wake)
         for name in changed:
             (self._listener.paused if queues[name].paused else self._listener.resumed)(name)
         if taken:
             self._listener.delivered(taken)
 
+    def _take_from_lines(self) -> list[Delivery]:
+        """Runs a round for each queue with lines, and returns the deliveries."""
+        for name, state in self._subscriptions.items():
+            if state.keys is not None and name not in self.keyed:
+                store = MemoryLines(
+                    self.number, partial(self._view, name), partial(self.hand_out, name), self._broker.wake
+                )
+                self.keyed[name] = KeyedSubscription(store, state.prefetch, state.keys)
+        taken = []
+        for name, keyed in self.keyed.items():
+            state = self._subscriptions.get(name, Subscription())
+            keyed.change(state.prefetch, state.keys or keyed.demand)
+            keyed.arrived()
+            taken += keyed.run()
+            if keyed.has_more:
+                self.wake()
+        return taken
+
+    def _view(self, name: str) -> QueueView:
+        sessions, queue = self._broker.sessions, self._broker.queue(name)
+        demands = {session.number: session._subscriptions[name].keys for session in sessions if session.takes(name)}
+        subscribers = frozenset(number for number, demand in demands.items() if demand is not None)
+        held = {
+            session.number: [event for event in session.held[name].values() if event not in session.doubles]
+            for session in sessions
+        }
+        has_foreign = len(subscribers) < len(demands)
+        return QueueView(self._broker.clock(), queue.lines, queue.ready, held, subscribers, has_foreign, queue.paused)
+
     def _take(self, name: str, queue: Queue) -> list[Delivery]:
         """Moves ready events from the queue to this session, up to its prefetch and with urgent ones first, and
-        returns their deliveries. Skips events whose key another session holds, and takes none while
-        ``_stands_by``."""
-        if not queue.ready or self._stands_by(name):
+        returns their deliveries."""
+        if not queue.ready:
             return []
         state, held = self._subscriptions[name], self.held[name]
         room = max(0, state.prefetch - len(held))
@@ -540,12 +603,11 @@ class MemorySession(Session):
             state.taken += room
         else:
             most = 0
-        keys = self._keys_of_others(name)
         taken: list[QueuedEvent] = []
         left: list[QueuedEvent] = []
         for number, event in enumerate(queue.ready):
             wanted = number < most if number < urgent else len(taken) < room
-            (taken if wanted and h.key(event.message.headers) not in keys else left).append(event)
+            (taken if wanted else left).append(event)
         queue.ready = left
         return [self.hand_out(name, event) for event in taken]
 
@@ -555,21 +617,13 @@ class MemorySession(Session):
         self.held[queue][tag] = event
         return Delivery(queue, copied(event.message), event.returns, tag)
 
-    def _stands_by(self, queue: str) -> bool:
-        """Returns whether the queue is limited, and another session is its first subscriber or holds events of it."""
-        if not self._subscriptions[queue].limited:
-            return False
-        chosen = next(each for each in self._broker.sessions if each.takes(queue))
-        return chosen is not self or any(each.held[queue] for each in self._broker.sessions if each is not self)
-
-    def _keys_of_others(self, queue: str) -> set[str | None]:
-        others = [session for session in self._broker.sessions if session is not self]
-        events = [event for session in others for event in session.held[queue].values()]
-        return {h.key(event.message.headers) for event in events} - {None}
-
     # Closing
 
     async def close(self) -> None:
+        with self._broker.lock:
+            self._subscriptions.clear()
+            if self in self._broker.sessions:
+                self._take_from_lines()  # it takes none, and stores the delays of retries
         self._leave(counted=False)
 
     def crash(self) -> None:
@@ -582,8 +636,9 @@ class MemorySession(Session):
                 self._broker.sessions.remove(self)
             self._subscriptions.clear()
             for queue, events in self.held.items():
-                for event in events.values():
+                for tag, event in list(events.items()):
                     event.returns += counted
-                    self._broker.queue(queue).push(event)
+                    self._return(queue, tag)
             self.held.clear()
+            self.keyed = {}
         self._broker.wake()

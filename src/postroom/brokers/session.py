@@ -9,6 +9,8 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from postroom.base.policy.key_rules import KeyRules
+from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
@@ -22,7 +24,7 @@ class Delivery(Struct, eq=False):
     ``returns`` counts earlier deliveries that were never settled, if the broker tracks them. ``tag`` is private to
     the broker. ``named`` is false if another program published the event without an id; ``message.id`` is then
     different at each delivery. ``epoch`` names the period since the database's latest crash, failover or restore, if
-    the broker detects those."""
+    the broker detects those. An event that ``is_duplicate`` must not run, because ``unique_by`` keeps another."""
 
     queue: str
     message: Message
@@ -30,6 +32,21 @@ class Delivery(Struct, eq=False):
     tag: Any
     named: bool = True
     epoch: str = ""
+    is_duplicate: bool = False
+
+
+class KeyDemand(Struct, frozen=True):
+    """How a consumer takes the events of a queue with keys, limits or priorities. ``slots`` is how many it can run at
+    a time.
+
+    If it alone fills the limit of a key, or holds an ordered key, it may get ``followers`` more events of that key
+    for each that may run, and must start them within the limit and in order. They count against the prefetch only if
+    that ``is_strict``."""
+
+    rules: KeyRules
+    slots: int = 1
+    followers: int = 0
+    is_strict: bool = False
 
 
 class InHandLimit(Struct, frozen=True):
@@ -90,21 +107,17 @@ class Session(ABC):
         such as a wrong password or address."""
 
     @abstractmethod
-    def subscribe(
-        self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0
-    ) -> None:
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         """Starts receiving events of ``queue``, with at most about ``prefetch`` of them unsettled. Creates the queue
         if it does not exist. Call it again to change the limits.
 
         Urgent events come first, as ``policy.urgent`` defines. Up to ``beyond`` of them may exceed ``prefetch``. Pass
         0 if the listener starts every event at once, so that there is none to overtake.
 
-        With ``ordered``, the session also receives events with a key, in publish order within each key. While it
-        holds an event of a key, no other session gets a later one. The listener must run the events of a key one at a
-        time, and may only give back the latest ones.
-
-        With ``limited``, the listener counts the events of each limit key. So while this session holds an event of
-        such a key, no other session gets any with that key."""
+        With ``keys``, a broker that ``keeps_lines`` delivers only events that may start, and followers. Any other
+        delivers all events of a key to one session at a time, in publish order, and the listener enforces the rules.
+        The listener may only give back the latest events of an ordered key. A queue must not gain or lose ``keys``
+        during a session."""
 
     @abstractmethod
     def unsubscribe(self, queue: str) -> None:
@@ -118,7 +131,8 @@ class Session(ABC):
     @abstractmethod
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         """Replaces the event by a copy with these headers, due in ``delay`` seconds; with 0 it goes to the end of the
-        queue. The copy is confirmed before the original is deleted.
+        queue. The copy is confirmed before the original is deleted. In lines, an event that the rules retry in
+        place stays first instead, and its key waits for the delay.
 
         Returns False if the connection was lost: the original is then redelivered, and perhaps the copy too. Raises
         Refused, in which case the session still holds the event."""
@@ -170,6 +184,10 @@ class Session(ABC):
         """Whether the session holds events that the listener has not seen, and that the broker does not count as
         ready, such as one that it moves to another place."""
         return False
+
+    def key_backlog(self, queue: str) -> KeyBacklog | None:
+        """Returns the recent state of the queue's lines, or None if it has none."""
+        return None
 
     @abstractmethod
     async def owed(self, queue: str) -> int:

@@ -27,7 +27,9 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     headers, properties, declared = message["headers"], message["properties"], queue_of(queue)
     payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
     urgent = is_urgent(app, properties.get("priority"))
-    event = new_message(declared, payload, str(headers["id"]), urgent=urgent, name=headers["task"][:MAX_NAME_LENGTH])
+    event = new_message(
+        declared, payload, str(headers["id"]), priority=int(urgent), name=headers["task"][:MAX_NAME_LENGTH]
+    )
     eta = headers.get("eta")
     delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
     joins = outbox and current().database is not None and _joins(app, headers, properties)

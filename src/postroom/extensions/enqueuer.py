@@ -29,6 +29,7 @@ class PublishOptions(TypedDict, total=False):
     at: datetime | None
     expires: float | timedelta | None
     urgent: bool
+    priority: int | None
     timeout: float | timedelta | None
     hard_timeout: float | timedelta | None
     event_id: str | None
@@ -120,8 +121,9 @@ class Enqueuer(Generic[P]):
         ``enqueue_many`` refuses ``event_id``, and a job on a shared queue refuses another ``name`` than its own.
 
         Other Parameters:
-            **options: ``queue_json_publish`` describes ``delay``, ``at``, ``expires``, ``urgent``, ``timeout``,
-                ``hard_timeout``, ``event_id``, ``name``, ``headers``, ``outbox``, ``using`` and ``connection``.
+            **options: ``queue_json_publish`` describes ``delay``, ``at``, ``expires``, ``urgent``, ``priority``,
+                ``timeout``, ``hard_timeout``, ``event_id``, ``name``, ``headers``, ``outbox``, ``using`` and
+                ``connection``.
         """
         check_names(f"job {self._name!r}: with_options", options, PublishOptions, PostroomError)
         return Enqueuer(self._queue, self._payloads, {**self._options, **options})

@@ -82,6 +82,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         timeout: The time limit of each step, in seconds.
         limit: How many flows may execute at the same time. A flow that waits does not count.
         rate: How many flows may start or resume.
+        fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps.
         order_by: It is refused, because the event of a flow comes again whenever the flow resumes.
         unique_by: It is refused too. To start only one flow for a key, give it an ``event_id``.
         once: True is refused: use ``Run.once`` instead.
@@ -107,6 +108,8 @@ class DeclareFlow(AssignQueue, frozen=True):
     limit_by: str | Callable[[Any], str | int] | UnsetType | None = UNSET
     search_by: str | Sequence[str] | UnsetType = UNSET
     keep_details: bool | UnsetType = UNSET
+    fair_by: str | Callable[[Any], str | int] | UnsetType | None = UNSET
+    priorities: bool | UnsetType = UNSET
     order_by: UnsetType = UNSET
     unique_by: UnsetType = UNSET
 
@@ -127,7 +130,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         options = {
             option: getattr(self, option)
             for option in sorted(QueueOptions.__optional_keys__)
-            if getattr(self, option) is not UNSET
+            if getattr(self, option, UNSET) is not UNSET
         }
         if not options:
             return self.queue or name
@@ -248,7 +251,7 @@ def _parameters(name: str, target: Callable[..., Any]) -> tuple[FlowArguments, A
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:
     """Declares the queue and the worker for a flow's parallel steps."""
     queue = find_queue(name)
-    inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details")
+    inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details", "priorities")
     limits = {option: getattr(queue, option) for option in inherited}
 
     def run_step(event: StepPayload) -> Any:
@@ -263,6 +266,8 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
             return await step_worker.run_call_async(definition(), attempt, event)
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 
+    if queue.fair_by is not None:
+        limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
     of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, StepPayload, **limits)
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
     worker: Any = run_async_step if is_async else run_step

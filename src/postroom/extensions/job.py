@@ -90,9 +90,10 @@ def job(name: Any = None, **options: Any) -> Any:
     Other Parameters:
         queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
             the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
-            limit, retries, version, ``once`` and ``keep_results``. They cannot have ``every`` or ``unique_by``.
+            limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
         **options: ``Queue`` describes ``max_attempts``, ``backoff``, ``max_crashes``, ``max_bytes``, ``version``,
-            ``upgrade``, ``order_by``, ``limit``, ``rate``, ``limit_by``, ``unique_by``, ``search_by`` and
+            ``upgrade``, ``order_by``, ``limit``, ``rate``, ``limit_by``, ``fair_by``, ``unique_by``, ``keep``,
+            ``debounce``, ``debounce_max``, ``priorities``, ``search_by`` and
             ``keep_details``. ``assign_queue`` describes ``timeout``, ``concurrency``, ``processes``, ``dedicated``,
             ``prefetch``, ``recycle_events``, ``recycle_memory``, ``once``, ``using``, ``keep_results``, ``burst``,
             ``steady``, ``every``, ``missed`` and ``retry_rules``.

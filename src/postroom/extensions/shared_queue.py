@@ -15,7 +15,16 @@ from postroom.base.wire import headers as h
 from postroom.errors import DeclarationError
 from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, current, current_attempt
 
-_OF_THE_JOB: Final = ("max_attempts", "backoff", "version", "upgrade")
+_OF_THE_JOB: Final = (
+    "max_attempts",
+    "backoff",
+    "version",
+    "upgrade",
+    "unique_by",
+    "keep",
+    "debounce",
+    "debounce_max",
+)
 """The options of ``Queue`` that each job may set for itself."""
 _PER_EVENT: Final = ("timeout", "once", "keep_results")
 """The options of a worker in which the jobs of a queue may differ. The others describe the executors."""
@@ -60,7 +69,7 @@ def _named(name: str) -> Queue[Any]:
 
 def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> None:
     what = f"job {job!r} shares the queue {queue.name!r}"
-    for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB, "unique_by"}:
+    for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB}:
         raise DeclarationError(
             f"{what}, so {option} applies to all its jobs: write Queue({queue.name!r}, {option}=…), and pass that"
         )
@@ -68,9 +77,9 @@ def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> N
         raise DeclarationError(
             f"{what}, and a schedule needs a queue of its own: schedule another job that enqueues this one"
         )
-    if queue.unique or "unique_by" in options:
+    if queue.unique:
         raise DeclarationError(
-            f"{what}, and unique_by would let one job replace another: give the job a queue of its own"
+            f"{what}, whose unique_by would let one job replace another: give unique_by to the job instead"
         )
     if queue.payload is not Any and queue.name not in current().registry.assignments:
         raise DeclarationError(f"{what}, but each job has arguments of its own: declare the queue without a type")

@@ -7,9 +7,11 @@ from contextlib import closing
 
 from msgspec import structs
 
+from postroom.base.policy.key_rules import Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
-from postroom.brokers.memory import MemoryBroker, QueuedEvent
+from postroom.brokers.memory import MemoryBroker
+from postroom.brokers.memory_lines import QueuedEvent
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.inline import InlineConsumer, InlineOutcome
@@ -23,7 +25,6 @@ from postroom.core.history.recorder import Recorder
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
-from postroom.core.queues.queue import Throttle
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.worker_loop import current_loop
@@ -157,12 +158,19 @@ class Drain(InlineConsumer):
             self.serve([self._declaration(each) for each in assignments if self._only in (None, each.queue.name)])
 
     def _declaration(self, assignment: Assignment) -> QueueDeclaration:
-        """Returns a queue's declaration without prefetch limits, batch delays and throttling, which would only slow a
-        test down. ``unique`` still applies, unless a single queue is drained."""
+        """Returns a queue's declaration without prefetch limits, batch delays, limits and rates, which would only
+        slow a test down. ``unique_by`` still applies, unless a single queue is drained."""
         declared = declaration_of(assignment)
-        unique = declared.throttle is not None and declared.throttle.unique and self._only is None
-        throttle = Throttle(unique=True) if unique else None
-        return structs.replace(declared, prefetch=MAX_RUNS, batch_seconds=0.0, throttle=throttle)
+        rules = declared.keys
+        if rules is not None:
+            unique = rules.unique if self._only is None else {}
+            is_by_unique_key = bool(unique) and rules.throttle is not None and rules.throttle.unique
+            rules = structs.replace(
+                rules, throttle=Throttle(unique=True) if is_by_unique_key else None, unique=unique
+            )
+        # An event that is fetched ahead cannot be overtaken.
+        takes_turns = rules is not None and (rules.fair or rules.priorities)
+        return structs.replace(declared, prefetch=1 if takes_turns else MAX_RUNS, batch_seconds=0.0, keys=rules)
 
     def count_done(self, events: list[InFlightEvent]) -> None:
         self.drained.done += len(events)

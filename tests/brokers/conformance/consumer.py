@@ -6,13 +6,14 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.policy.key_rules import KeyRules, Throttle
+from postroom.base.policy.report import InHand, KeyBacklog, WorkerReport
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemorySession
 from postroom.brokers.questions import Answer, Question
-from postroom.brokers.session import Delivery, Session
+from postroom.brokers.session import Delivery, KeyDemand, Session
 from testbed.waiting import PATIENCE
 
 T = TypeVar("T")
@@ -43,10 +44,22 @@ class Consumer:
         self._call(lambda: self._hold.subscribe(queue, prefetch, beyond=beyond))
 
     def subscribe_ordered(self, queue: str, prefetch: int) -> None:
-        self._call(lambda: self._hold.subscribe(queue, prefetch, ordered=True))
+        self._call(
+            lambda: self._hold.subscribe(
+                queue, prefetch, KeyDemand(KeyRules(ordered=True), prefetch, prefetch, is_strict=True)
+            )
+        )
 
     def subscribe_limited(self, queue: str, prefetch: int) -> None:
-        self._call(lambda: self._hold.subscribe(queue, prefetch, limited=True))
+        self.subscribe_keyed(queue, prefetch, KeyRules(Throttle(at_once=1, by_key=True)), followers=prefetch)
+
+    def subscribe_keyed(self, queue: str, prefetch: int, rules: KeyRules, followers: int = 0) -> None:
+        self._call(
+            lambda: self._hold.subscribe(queue, prefetch, KeyDemand(rules, prefetch, followers, is_strict=True))
+        )
+
+    def key_backlog(self, queue: str) -> KeyBacklog:
+        return self._call(lambda: self._hold.key_backlog(queue)) or KeyBacklog()
 
     def resubscribe(self, queue: str) -> None:
         self._call(lambda: self._hold.resubscribe(queue))

@@ -1,4 +1,5 @@
-"""Events that are counted together go to one consumer at a time."""
+"""Events that are counted together go to one consumer at a time. ``test_promises_keys`` has the brokers with
+lines."""
 
 import time
 
@@ -25,6 +26,8 @@ def taken(consumer: Consumer, queue: str, count: int) -> list[str]:
 
 
 def test_one_consumer_has_them_until_it_leaves(site: Site, broker: Broker, queue: str) -> None:
+    if broker.keeps_lines:
+        pytest.skip("the broker counts for all consumers")
     broker.publish(queue, sent := counted(3), 0, 30)
     first, second = site.consumer(), site.consumer()
     first.subscribe_limited(queue, 10)
@@ -55,6 +58,8 @@ def test_the_next_one_has_those_of_a_dead_one(site: Site, broker: Broker, queue:
 
 
 def test_delayed_ones_and_those_of_other_programs_are_counted_too(site: Site, broker: Broker, queue: str) -> None:
+    if broker.keeps_lines:
+        pytest.skip("the broker counts for all consumers")
     first, second = site.consumer(), site.consumer()
     first.subscribe_limited(queue, 20)
     broker.publish(queue, sent := counted(1), 0, 30)

@@ -138,13 +138,15 @@ def test_commands_see_one_queue(site: Site, broker: Broker, queue: str) -> None:
     assert broker.figures(queue).ready == 0
 
 
-def test_those_that_are_counted_go_to_the_same_consumer(site: Site, broker: Broker, queue: str) -> None:
+def test_those_that_are_counted_overtake_too(site: Site, broker: Broker, queue: str) -> None:
     limited = {LIMIT_KEY: ""}
     broker.publish(queue, [message(number, **limited) for number in range(300)], 0, 30)
     broker.publish(queue, hurried := urgent(2, **limited), 0, 30)
     first, second = site.consumer(), site.consumer()
     first.subscribe_limited(queue, 5)
     assert set(ids(hurried)) <= set(consumed(first, queue, 10))
+    if broker.keeps_lines:  # any consumer may be the next
+        return
     second.subscribe_limited(queue, 5)
     eventually(lambda: broker.figures(queue).consumers == 2, "both consume")
     broker.publish(queue, hurried := urgent(2, **limited), 0, 30)

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from postroom.base.policy.key_rules import KeyRules
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
@@ -26,6 +27,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.brokers.rabbitmq.readers import QueueLocked
 from postroom.brokers.rabbitmq.session import RabbitMQSession
+from postroom.brokers.session import KeyDemand
 from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, Unsupported
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
@@ -354,7 +356,7 @@ def test_a_worker_that_may_not_ask_for_its_queues(
     async def consume(session: RabbitMQSession, recorder: Recorder) -> None:
         recorder.act = session.ack
         for queue in queues:
-            session.subscribe(queue, 10, ordered=queue == "unasked-ordered")
+            session.subscribe(queue, 10, KeyDemand(KeyRules(ordered=True)) if queue == "unasked-ordered" else None)
         await recorder.until(lambda: len(recorder.deliveries) == 3 and "paused" in recorder.kinds())
         await asyncio.to_thread(deploy.resume, "unasked-paused")
         await recorder.until(lambda: len(recorder.deliveries) == 4)

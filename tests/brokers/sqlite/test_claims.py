@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.sqlite import claims, turn
+from postroom.brokers.sqlite import claims
 from postroom.brokers.sqlite.broker import SQLiteBroker
+from postroom.brokers.sqlite.lines import SQLiteLines
 from postroom.errors import NotPublished
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
@@ -123,15 +124,15 @@ def test_large_events_do_not_come_all_at_once(broker: SQLiteBroker, opened: Open
 @pytest.mark.medium
 def test_who_stands_by_rests(broker: SQLiteBroker, opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of its transactions keeps all others from writing."""
-    looks: list[bool] = []
-    others_take = turn.others_take
-    monkeypatch.setattr(turn, "others_take", lambda *queue: looks.append(others_take(*queue)) or looks[-1])
-    broker.publish("q", messages(1), 0, 30)
+    looks = []
+    begin = SQLiteLines.begin
+    monkeypatch.setattr(SQLiteLines, "begin", lambda *arguments: looks.append(True) or begin(*arguments))
+    broker.publish("q", messages(20), 0, 30)
     first, second = opened(Consumer(broker)), opened(Consumer(broker))
     first.subscribe_limited("q", 5)
     first.next("q", 1)
     second.subscribe_limited("q", 5)
-    eventually(lambda: True in looks, "it has found that it must wait")
+    eventually(lambda: broker.figures("q").consumers == 2, "both consume")
     looks.clear()
     time.sleep(0.5)
     assert len(looks) < 10

@@ -105,8 +105,7 @@ def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
     for do, said in (
         (
             "object",
-            "the worker returned a object, which is no JSON: Encoding objects of type object is unsupported; return "
-            "ids, or text and numbers",
+            "the result is not JSON (there is no JSON for object): return ids, or text and numbers",
         ),
         ("nan", "the worker returned NaN or infinity, which JSON cannot carry"),
         ("large", "the worker returned 1048578 bytes as JSON, 1048576 are the most"),

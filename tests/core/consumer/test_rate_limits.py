@@ -6,13 +6,13 @@ from itertools import count
 
 import pytest
 
+from postroom.base.policy.key_rules import Throttle
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.core.consumer import rate_limits
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.rate_limits import RateLimits
-from postroom.core.queues.queue import Throttle
 
 
 class Clock:

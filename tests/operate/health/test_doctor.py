@@ -116,9 +116,9 @@ def test_an_application_that_cannot_be_imported(local: Project) -> None:
 @pytest.mark.medium
 def test_a_payload_type_that_no_json_becomes(local: Project) -> None:
     local.ok("publish", local.idle, "1")
-    declaration = "from pathlib import Path\nfrom postroom import Queue\nQueue('scans', list[Path])\n"
+    declaration = "from socket import socket\nfrom postroom import Queue\nQueue('scans', list[socket])\n"
     (local.folder / "archive.py").write_text(declaration)
-    found = _about(_findings(local, "--app", "archive", status=1), "queue scans: the payload[…] is a Path")
+    found = _about(_findings(local, "--app", "archive", status=1), "queue scans: the payload[…] is a socket")
     assert found["mend"] == "change its payload type"
 
 

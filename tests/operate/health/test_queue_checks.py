@@ -172,7 +172,7 @@ def test_a_worker_that_always_fails(local: Project) -> None:
             result = check(local, what)
             assert result.status == 2
             assert "its worker fails with every event" in result.out
-            assert "the latest with ValueError [failing]" in result.out
+            assert "the latest with ValueError; most frequent error: ValueError: no team" in result.out
         assert "EVERY EVENT FAILS" in local.ok("queues", invites)
         assert local.ok("peek", invites, "--delayed").count("Traceback (most recent call last)") == 2  # of 4
         doctor = local.command("doctor")

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 HELD_SECONDS = 1.0
 AHEAD_SECONDS = 0.05
+FOLLOWER_SECONDS = 0.25
 MAX_MEAN_AHEAD = 0.2  # seconds; beside longer events, the wait for the consumer does not matter
 RECORDED_SHARE = 0.2  # of AHEAD_SECONDS, for events that count as started as soon as they are sent ahead
 MAX_HELD = 500
@@ -32,6 +33,14 @@ def ahead(mean: float | None, slots: int = 1) -> int:
     if mean is None or mean > MAX_MEAN_AHEAD:
         return 0
     return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, 1e-6)))
+
+
+def followers(mean: float | None) -> int:
+    """Returns how many events of a key a consumer gets behind one that may start: about a quarter of a second of
+    work. So the wait for the broker between two such runs hardly counts."""
+    if mean is None or mean > MAX_MEAN_AHEAD:
+        return 0
+    return min(MAX_AHEAD, int(FOLLOWER_SECONDS / max(mean, 1e-6)))
 
 
 def recorded_ahead(mean: float | None, slots: int, note_seconds: float) -> int:

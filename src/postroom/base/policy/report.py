@@ -96,6 +96,42 @@ class KeyShare(Struct, frozen=True):
     total: int
 
 
+class KeyWait(StrEnum):
+    """Why the next event of a key has not started."""
+
+    TURN = "turn"
+    """It may start, and waits for a free worker."""
+    ORDER = "order"
+    """An earlier event of its key is running."""
+    LIMIT = "limit"
+    RATE = "rate"
+    QUEUE_LIMIT = "queue limit"
+    QUEUE_RATE = "queue rate"
+    RETRY = "retry"
+    DEBOUNCE = "debounce"
+
+
+class BusyKey(Struct, frozen=True):
+    """A key with many ``waiting`` events. ``held`` are in consumers. ``reason`` is a ``KeyWait``, possibly of a later
+    release, and ``seconds`` is how long it holds, if that is known."""
+
+    key: str
+    waiting: int
+    held: int
+    reason: str
+    seconds: float | None = None
+
+
+class KeyBacklog(Struct, frozen=True):
+    """The events that wait in a queue's lines, for all consumers together."""
+
+    waiting: int = 0
+    deferred: int = 0  # those that wait for their debounce, or for their own retry
+    behind_retries: int = 0  # those that await a retry, or wait behind such an event
+    has_timer: bool = False  # the clock alone will let some start
+    busiest: list[BusyKey] = []
+
+
 class HistoryProgress(Struct, frozen=True):
     """How much of the history a consumer has recorded since its start, and how much of that it has written."""
 
@@ -135,6 +171,7 @@ class WorkerReport(Struct, frozen=True):
     commonest_name: KeyShare | None = None  # among the events that it holds
     batched: int = 0  # the events of running batches, besides the first of each
     bottleneck: str = ""  # a ``Bottleneck``, possibly of a later release, while all its slots are in use
+    keys: KeyBacklog | None = None  # None unless the broker keeps the queue's events in lines
 
     @property
     def started(self) -> int:
@@ -204,8 +241,12 @@ def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
 
 
 def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
-    """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits."""
-    return ready + put_off(reports) + sum(max(0, report.in_hand - report.slots) for report in reports)
+    """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits.
+    Those that wait for a debounce or their retry are not due yet."""
+    deferred = max((report.keys.deferred for report in reports if report.keys), default=0)
+    return (
+        max(0, ready - deferred) + put_off(reports) + sum(max(0, report.in_hand - report.slots) for report in reports)
+    )
 
 
 def put_off(reports: Sequence[WorkerReport]) -> int:

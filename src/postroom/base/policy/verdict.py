@@ -15,6 +15,7 @@ from .blame import OVERDUE
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
 IN_PLACE_TIMEOUT = 600.0  # seconds for which an ordered event may be retried while later ones wait
+LAST_RETRY_MARGIN = 1.0  # a retry that is due within these seconds of that time is the last one
 BURIAL_BACKOFF = (5.0, 600.0)  # the least and the most seconds for which a postponed burial waits
 MAX_TRACEBACK_LENGTH = 4096  # characters in the headers of a retried event; a dead letter keeps more
 
@@ -41,14 +42,15 @@ Verdict = Ack | Reschedule | Bury
 
 class Limits(Struct, frozen=True):
     """A queue's retry options: see ``Queue``. ``in_place`` is true for an ordered event, which is retried without
-    leaving its position, while later events of its key wait. See ``QueuePolicy`` for
-    ``handles_last_crash``."""
+    leaving its position, while later events of its key wait. With ``in_lines`` it waits in the broker, and otherwise
+    in its consumer. See ``QueuePolicy`` for ``handles_last_crash``."""
 
     max_attempts: int
     backoff: float
     max_crashes: int
     in_place: bool = False
     handles_last_crash: bool = False
+    in_lines: bool = False
 
 
 class Moment(Struct, frozen=True):
@@ -141,7 +143,7 @@ def is_acknowledged(message: Message, failed: FailedAttempt, now: float) -> bool
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
-    kind, error, traceback, after = failed.kind, failed.error, failed.traceback, failed.after
+    kind, error, traceback = failed.kind, failed.error, failed.traceback
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
     headers = message.headers
@@ -149,7 +151,7 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
         return Ack()
     if kind is FailureKind.RETRY and failed.max_attempts is None:
         asked = h.rescheduled(headers, retries=h.number(headers, h.RETRIES) + 1)
-        return _again(message, _cleared(asked), after, limits, moment)
+        return _as_asked(message, _cleared(asked), failed, limits, moment)
     headers = {name: value for name, value in headers.items() if name != h.FAILED_STEP}
     if failed.step:
         headers[h.FAILED_STEP] = failed.step
@@ -167,9 +169,10 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     if attempts >= (limits.max_attempts if failed.max_attempts is None else failed.max_attempts):
         reason = f"all {attempts} attempts failed, the last with {error}" if attempts > 1 else f"it failed: {error}"
         return buried(fresh, reason, traceback, moment)
+    if kind is FailureKind.RETRY:
+        return _as_asked(message, fresh, failed, limits, moment)
     first_pause = limits.backoff if failed.backoff is None else failed.backoff
-    delay = after if kind is FailureKind.RETRY else backoff(attempts, first_pause, moment.chance)
-    return _again(message, fresh, delay, limits, moment)
+    return _again(message, fresh, backoff(attempts, first_pause, moment.chance), limits, moment, failed.seconds)
 
 
 def why_newer(headers: Headers, known: int | None) -> str:
@@ -194,23 +197,39 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
     if waited >= NEWER_CODE_TIMEOUT:
         return buried(fresh, f"no worker with newer code came within a day: {error}", "", moment)
     fresh[h.NEWER_SINCE] = since
-    if limits.in_place:
+    if limits.in_place and not limits.in_lines:
         fresh = _of_same_generation(message, fresh)
     return Reschedule(fresh, newer_code_delay(waited, moment.chance))
 
 
-def _again(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
+def _as_asked(message: Message, headers: Headers, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
+    """Returns the verdict for a ``Retry``. Only a consumer that would have to hold the event limits its delay."""
+    if limits.in_lines:
+        headers.pop(h.HELD, None)
+        return Reschedule(headers, failed.after)
+    return _again(message, headers, failed.after, limits, moment)
+
+
+def _again(
+    message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment, run_time: float = 0.0
+) -> Verdict:
     """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event is retried
-    in place, and keeps its generation because no copy is made. It is buried after 10 minutes of such retries."""
+    in place, and buried after 10 minutes of such retries. If its consumer holds it, it keeps its generation."""
     if not limits.in_place:
         return Reschedule(headers, delay)
-    since = h.moment(message.headers, h.HELD) or h.moment(headers, h.HELD) or moment.now
+    since = h.moment(message.headers, h.HELD) or h.moment(headers, h.HELD)
+    due = h.moment(message.headers, h.NOT_BEFORE)
+    if since is None:
+        since = moment.now
+    elif due is not None and due < since + IN_PLACE_TIMEOUT - LAST_RETRY_MARGIN:
+        since += max(0.0, moment.now - run_time - due)  # the time that it has waited for a consumer does not count
     left = since + IN_PLACE_TIMEOUT - moment.now
     if left <= 0:
         error = h.text(headers, h.LAST_ERROR)
         reason = "it was retried in place for 10 minutes, and its followers waited"
         return buried(headers, f"{reason}: {error}" if error else reason, "", moment)
-    return Reschedule(_of_same_generation(message, {**headers, h.HELD: since}), min(delay, left))
+    held = {**headers, h.HELD: since}
+    return Reschedule(held if limits.in_lines else _of_same_generation(message, held), min(delay, left))
 
 
 def _cleared(headers: Headers) -> Headers:

@@ -16,6 +16,9 @@ KEY: Final = "postroom-key"  # events of one key keep their order; absent where 
 LIMIT_KEY: Final = "postroom-limit-key"  # events of one such key are counted together; empty: all of the queue
 URGENT: Final = "postroom-urgent"  # True: it overtakes the events that wait and are not urgent
 UNIQUE_BY: Final = "postroom-unique-by"  # of the events with the same limit key and this value that wait, one runs
+UNIQUE_KEY: Final = "postroom-unique-key"  # of the waiting events with this key, one runs; the limit key is another
+FAIR_KEY: Final = "postroom-fair-key"  # the events of each such key take turns with those of the others
+PRIORITY: Final = "postroom-priority"  # -2 to 2; absent means 1 for an urgent event, and otherwise 0
 TIMEOUT: Final = "postroom-timeout"  # seconds: the soft time limit, in the place of its queue's
 HARD_TIMEOUT: Final = "postroom-hard-timeout"  # seconds of run time after which its executor is killed
 CALL: Final = "postroom-call"  # True: ``enqueue`` has published it, and the payload has arguments by their names
@@ -29,6 +32,7 @@ PUT_OFF: Final = "postroom-put-off"  # how often its queue's limits have resched
 SUSPECT: Final = "postroom-suspect"  # it runs in isolation. A number: it has started, and may have crashed
 STARTED: Final = "postroom-started"  # True: this copy was about to start. A copy that replaces it lacks this
 HELD: Final = "postroom-held"  # seconds since the epoch: when its retries in place began
+NOT_BEFORE: Final = "postroom-not-before"  # seconds since the epoch: when its retry in place is due
 NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
 LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
 LAST_CRASH: Final = "postroom-last-crash"  # the number of the latest attempt that killed the executor
@@ -64,6 +68,7 @@ _OF_FAILURES: Final = (
     FIRST_FAILED,
     SUSPECT,
     HELD,
+    NOT_BEFORE,
     NEWER_SINCE,
     LAST_ERROR,
     LAST_CRASH,
@@ -77,6 +82,7 @@ OURS: Final = frozenset(
 )
 
 MAX_NAME_LENGTH: Final = 200
+MAX_PRIORITY: Final = 2
 
 TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
 """The headers with text for people. They may be truncated to make the headers fit."""
@@ -178,6 +184,13 @@ def key(headers: Mapping[str, Header], name: str = KEY) -> str | None:
 def urgent(headers: Mapping[str, Header]) -> bool:
     """Returns whether the event overtakes others. An event with an ordering key never does."""
     return headers.get(URGENT) is True and KEY not in headers
+
+
+def priority(headers: Mapping[str, Header]) -> int:
+    """Returns the event's priority. That of an event with an ordering key is always 0."""
+    if PRIORITY not in headers or KEY in headers:
+        return int(urgent(headers))
+    return max(-MAX_PRIORITY, min(MAX_PRIORITY, int(moment(headers, PRIORITY) or 0)))
 
 
 def shard(headers: Mapping[str, Header], shards: int) -> int | None:

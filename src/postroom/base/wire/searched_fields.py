@@ -7,7 +7,9 @@ from postroom.base.text.matching import Value
 from . import headers as h
 from .message import Message
 
-_SEARCHED_HEADERS: Final = frozenset((h.KEY, h.LIMIT_KEY, h.UNIQUE_BY, h.REASON, h.LAST_ERROR, h.NAME))
+_SEARCHED_HEADERS: Final = frozenset(
+    (h.KEY, h.LIMIT_KEY, h.UNIQUE_BY, h.UNIQUE_KEY, h.FAIR_KEY, h.REASON, h.LAST_ERROR, h.NAME)
+)
 
 
 def in_message(value: Value, message: Message) -> bool:

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.errors import BrokerError
@@ -43,6 +44,12 @@ class Browsed(Struct, frozen=True):
     state: EventState
     message: Message
     due: float = 0.0
+
+
+def found_ready(message: Message, now: float) -> Browsed:
+    """Describes an event that the broker stores among the ready ones. It is delayed if it awaits a retry in place."""
+    due = (h.moment(message.headers, h.NOT_BEFORE) or 0.0) - now
+    return Browsed(EventState.DELAYED, message, due) if due > 0 else Browsed(EventState.READY, message)
 
 
 class _Enough(Exception):

@@ -20,7 +20,7 @@ from postroom.brokers.tables.watch import own
 from . import address, claims, faults, liveness, offsets
 from .connection import Connection
 from .drain import taker
-from .lanes import lane_of
+from .lanes import lane_of, queue_of
 from .link import Link
 from .publish import Publisher
 from .replies import Replies
@@ -234,8 +234,10 @@ def _delete(connection: Connection, lane: str | None, seq: int) -> int:
     if lane is None:
         return connection.change(STATEMENTS.delete_delayed, [seq])
     with connection.round_trip() as trip:
-        # While this is locked, no session claims events of the lane.
-        trip.execute("SELECT pg_advisory_xact_lock($1)", (claims.lock_of(connection.server.schema, lane),))
+        # While these are locked, no session claims events of the lane.
+        schema = connection.server.schema
+        for lock in (claims.lock_of_lines(schema, queue_of(lane)), claims.lock_of(schema, lane)):
+            trip.execute("SELECT pg_advisory_xact_lock($1)", (lock,))
         deleted = trip.execute(DELETE_READY, (lane, seq))
         trip.commit()
         return deleted.rowcount

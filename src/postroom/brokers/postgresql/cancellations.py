@@ -12,7 +12,7 @@ from typing import Final
 # An event keeps its lane, id and ``published`` when it moves between ``delayed`` and ``events``. A later event with
 # the same id has another ``published``, and stays. A consumer may have claimed the event, so all consumers of its
 # queue are told to drop it. They only know ids, so they are not told if the transaction has published the id again.
-_FUNCTION: Final = """
+FUNCTION: Final = """
 CREATE OR REPLACE FUNCTION postroom.cancel() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off AS $function$
 BEGIN
     DELETE FROM postroom.cancellations WHERE seq = NEW.seq;
@@ -32,7 +32,8 @@ BEGIN
         INSERT INTO postroom.questions (session, expires, asker, queue, event, how)
         SELECT session, extract(epoch FROM clock_timestamp()) + 60, '', split_part(NEW.lane, '#', 1), NEW.id, NEW.how
         FROM (
-            SELECT session FROM postroom.subscriptions WHERE queue = split_part(NEW.lane, '#', 1)
+            SELECT session FROM postroom.subscriptions
+            WHERE queue IN (split_part(NEW.lane, '#', 1), split_part(NEW.lane, '#', 1) || '#lines')
             UNION SELECT holder FROM postroom.claims WHERE lane = NEW.lane AND holder IS NOT NULL
         ) consumers;
         IF FOUND THEN
@@ -53,7 +54,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.cancellations (
     id text NOT NULL,
     how text NOT NULL
 )""",
-    _FUNCTION,
+    FUNCTION,
     "DROP TRIGGER IF EXISTS at_commit ON postroom.cancellations",
     """
 CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON postroom.cancellations DEFERRABLE INITIALLY DEFERRED

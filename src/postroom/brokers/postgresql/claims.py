@@ -21,15 +21,27 @@ def lock_of(schema: str, lane: str) -> int:
     return lock_number(schema, f"claim {beside(lane) if lane.endswith(URGENT) else lane}")
 
 
+@cache
+def lock_of_lines(schema: str, queue: str) -> int:
+    """Returns the advisory lock key that serialises the changes of a queue's lines. Take it before that of a lane."""
+    return lock_number(schema, f"lines {queue}")
+
+
 def late_events(lane: str, position: str, columns: str = "seq", most: str = "") -> str:
     """Returns SQL for the events of a lane that were committed late (see ``late``).
 
     A restored row keeps the ``xid`` of its old server, which this one may assign later. Such a row is not late, and
     it is recognised by having been inserted before that transaction began.
     """
-    rows = f"SELECT {columns} FROM postroom.events WHERE lane = {lane} AND age(xmin) <= age(xid::xid)"  # noqa: S608
+    where = f"{position}.seq > 0 AND lane = {lane} AND age(xmin) <= age(xid::xid)"
+    rows = f"SELECT {columns} FROM postroom.events WHERE {where}"  # noqa: S608
     return late(rows, position, most)
 
+
+LINES_PLACE: Final = -1
+"""The ``place`` of a claim from a queue's lines, to which its events return."""
+EXCLUSIVE_PLACE: Final = -2
+"""The same, if its events keep others from starting. It outlasts a lost connection (see ``liveness``)."""
 
 UNHELD_ID: Final = "-(random() * 2 ^ 62)::bigint"
 """SQL for the id of a claim that no session has made."""
@@ -38,8 +50,7 @@ UNHELD_ID: Final = "-(random() * 2 ^ 62)::bigint"
 # That is safe because only a crash or a failover can undo it, and the new epoch then discards all claims anyway.
 LOCK: Final = "SELECT pg_advisory_xact_lock($1), set_config('synchronous_commit', 'off', true)"
 
-# $1 lane, $2 limit, $3 session, $4 id of the new claim, $5 whether one session at a time takes events of this lane
-# and of $7, the one beside it, $6 whether to claim from a paused queue too
+# $1 lane, $2 limit, $3 session, $4 id of the new claim, $5 whether to claim from a paused or fenced lane too
 # Returns the number of events, and whether they were given back: then others may wait behind them, however few. The
 # number is 0 if the session may not claim from this lane now, and there is no row if the lane is empty.
 CLAIM: Final = f"""
@@ -51,11 +62,8 @@ WITH me AS MATERIALIZED (
         UNION ALL SELECT 0, 0, '1:1:', '{{}}' LIMIT 1
     ) newest
     WHERE EXISTS (SELECT FROM me)
-      AND ($6 OR NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused))
-      AND (NOT $5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder <> $3))
-      AND (NOT $5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY ((
-            SELECT held FROM postroom.positions WHERE lane = $7 ORDER BY place DESC LIMIT 1)::bigint[])
-          AND holder <> $3))
+      AND ($5 OR NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused))
+      AND ($5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder <> $3))
 ), back AS MATERIALIZED (
     SELECT id, returns, its.place, seqs[:$2] AS first, seqs[$2 + 1:] AS rest FROM position, postroom.claims its
     WHERE lane = $1 AND holder IS NULL ORDER BY its.place, seqs[1] LIMIT 1
@@ -87,8 +95,7 @@ WITH me AS MATERIALIZED (
 ), next AS (
     INSERT INTO postroom.positions (lane, place, seq, seen, held)
     SELECT $1, place + 1, coalesce((SELECT max(seq) FROM ahead), seq),
-           CASE WHEN EXISTS (SELECT FROM back) THEN seen ELSE now END,
-           CASE WHEN $5 THEN ARRAY(SELECT id FROM postroom.claims WHERE id = ANY (held)) || $4 ELSE held END
+           CASE WHEN EXISTS (SELECT FROM back) THEN seen ELSE now END, held
     FROM position WHERE EXISTS (SELECT FROM claim)
 ), old AS (
     DELETE FROM postroom.positions
@@ -98,7 +105,7 @@ SELECT size, EXISTS (SELECT FROM back) FROM claim
 UNION ALL SELECT 0, false WHERE NOT EXISTS (SELECT FROM position)
 """  # noqa: S608
 
-# The short form of ``CLAIM``, for a shared lane that was empty a moment ago. It claims all new events or none. The
+# The short form of ``CLAIM``, for a lane that was empty a moment ago. It claims all new events or none. The
 # server runs it faster, because it sets up every part of a statement, whether that is used or not.
 # $1 to $4 as above. Returns the number of events, or no row if only ``CLAIM`` can handle the lane as it is now.
 CLAIM_ALL: Final = f"""
@@ -109,8 +116,9 @@ WITH new AS MATERIALIZED (
             UNION ALL SELECT e.seq FROM {late_events("$1", "position")} e
             LIMIT $2 + 1
         ) e ORDER BY seq) AS seqs
-    FROM (SELECT place, seq, seen FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) position
-    WHERE EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
+    FROM (SELECT * FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) position
+    WHERE (held = '{{}}' OR (SELECT true FROM postroom.claims WHERE id = ANY (held) LIMIT 1) IS NULL)
+      AND EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
       AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused)
       AND (SELECT true FROM postroom.claims WHERE lane = $1 AND holder IS NULL ORDER BY place LIMIT 1) IS NULL
 ), claim AS (
@@ -213,7 +221,7 @@ WHERE lane = ANY ($2::text[]) AND seq = ANY ($3::bigint[]) AND EXISTS (SELECT FR
 GIVE_BACK: Final = f"""
 WITH {_ME}, back AS (
     INSERT INTO postroom.claims (id, place, returns, lane, seqs)
-    SELECT $5, place, returns, lane, $3 FROM postroom.claims WHERE id = $2 AND EXISTS (SELECT FROM me)
+    SELECT $5, place, returns, lane, $3 FROM postroom.claims WHERE id = $2 AND place >= 0 AND EXISTS (SELECT FROM me)
 ), used AS (
     DELETE FROM postroom.claims WHERE id = $2 AND cardinality($4::bigint[]) = 0 AND EXISTS (SELECT FROM me)
 )
@@ -270,7 +278,7 @@ SELECT queue FROM unnest($1::text[]) queue
 WHERE (SELECT true FROM postroom.events WHERE lane > queue || '#!' AND lane < queue || '$' LIMIT 1)
 """
 
-# $1 session, $2 queues
+# $1 session, $2 the names under which it subscribes
 RANKS: Final = """
 SELECT queue, count(*) FILTER (WHERE session < $1), count(*) FROM postroom.subscriptions WHERE queue = ANY ($2)
 GROUP BY queue

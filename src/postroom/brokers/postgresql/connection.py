@@ -191,6 +191,7 @@ class Connection:
         ``payload`` is one of:
 
         - the result of ``lanes.notification``, or a queue's name, which wakes all consumers of the queue
+        - ``QUEUE#lines``, which makes the queue's consumers look at its lines
         - ``due SECONDS``, which makes all consumers check for delayed events then
         - an empty string, which makes all consumers poll for changes"""
         with suppress(psycopg.Error):  # consumers also poll

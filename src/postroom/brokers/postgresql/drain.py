@@ -13,15 +13,19 @@ from msgspec import Struct
 from postroom.base.wire.message import Message
 from postroom.brokers.tables.columns import message
 
-from . import claims, liveness
+from . import claims, line_statements, liveness
 from .connection import Connection
-from .lanes import beside, lanes
+from .lanes import lanes
 
 LEASE: Final = 300.0
 """Seconds that one page may take before the session counts as dead."""
 
 _LAST: Final = "SELECT coalesce(max(seq), 0) FROM postroom.events WHERE lane = $1"
-_NUMBERS: Final = "SELECT seqs FROM postroom.claims WHERE id = $1"
+# The positions of a queue with lines are at the beginning, so a claim also gets the events that sessions hold.
+_NUMBERS: Final = """
+SELECT seqs, ARRAY(SELECT unnest(seqs) FROM postroom.claims WHERE lane = $2 AND holder <> $3)
+FROM postroom.claims WHERE id = $1
+"""
 
 
 class Page(Struct, frozen=True):
@@ -42,6 +46,10 @@ class Taker:
 
     def pages(self, queue: str, most: int) -> Iterator[Page]:
         """Claims the events that are ready now, in order, and yields them in pages of at most ``most``."""
+        with self._connection.round_trip() as trip:
+            trip.execute(claims.LOCK, (claims.lock_of_lines(self._connection.server.schema, queue),))
+            trip.execute(line_statements.INTERRUPT, (queue, self._session))
+            trip.execute(line_statements.DISCARD, (queue,))
         for lane in lanes(queue):
             ((last,),) = self._connection.execute(_LAST, (lane,))
             newer: list[int] = []
@@ -50,14 +58,14 @@ class Taker:
                 self._connection.execute(liveness.RENEW_LEASE, (self._session, LEASE))
                 with self._connection.round_trip() as trip:
                     trip.execute(claims.LOCK, (claims.lock_of(self._connection.server.schema, lane),))
-                    trip.execute(claims.CLAIM, (lane, most, self._session, claim, False, True, beside(lane)))
+                    trip.execute(claims.CLAIM, (lane, most, self._session, claim, True))
                     trip.commit()
-                    claimed = trip.execute(_NUMBERS, (claim,))
+                    claimed = trip.execute(_NUMBERS, (claim, lane, self._session))
                 rows = claimed.fetchall()
                 if not rows:
                     break
-                ((seqs,),) = rows
-                taken = sorted(seq for seq in seqs if seq <= last)
+                ((seqs, held),) = rows
+                taken = sorted(seq for seq in {*seqs} - {*held} if seq <= last)
                 newer = sorted(seq for seq in seqs if seq > last)
                 if newer:
                     values = self._session, claim, newer, taken, next(self._claims)
@@ -67,7 +75,12 @@ class Taker:
 
     def messages(self, page: Page) -> list[Message]:
         rows = sorted(self._connection.execute(claims.FETCH, (page.claim, self._session, page.lane)))
-        return [message(event_id, body, headers, published) for _, event_id, headers, published, body, _ in rows]
+        wanted = set(page.seqs)
+        return [
+            message(event_id, body, headers, published)
+            for seq, event_id, headers, published, body, _ in rows
+            if seq in wanted
+        ]
 
     def delete(self, page: Page) -> int:
         """Deletes the events of a page, and returns their number."""

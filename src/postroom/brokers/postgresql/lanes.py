@@ -1,8 +1,9 @@
 """Lanes: where the events of a queue wait.
 
 An event without a key waits in the lane that has the queue's name. One with a key, of ``order_by`` or of a limit,
-waits in one of 16 shards, ``QUEUE#0`` to ``QUEUE#15``: all events of a key in the same one. One session at a time
-takes the events of a shard. So the order and the limits hold over all machines, and sessions work on different keys.
+waits in one of 16 shards, ``QUEUE#0`` to ``QUEUE#15``: all events of a key in the same one. Release 0.4 lets
+one session at a time take the events of a shard. Now ``lines.py`` reads all shards in turn, so that a burst of one
+key delays few others.
 
 Beside each of these lanes is one for urgent events: ``QUEUE#!``, and ``QUEUE#0!`` to ``QUEUE#15!``.
 """
@@ -20,6 +21,12 @@ URGENT: Final = "!"
 
 SUFFIXES: Final = (*map(str, range(SHARDS)), URGENT, *(f"{shard}{URGENT}" for shard in range(SHARDS)))
 """The parts of lane names that follow the ``#``."""
+
+LINES: Final = "#lines"
+"""Follows a queue's name in the subscriptions, claims and notifications that concern its lines. It names no lane."""
+
+_LANES_IN_NUMBER: Final = 64
+_INDEXES: Final = {suffix: index for index, suffix in enumerate(("", *SUFFIXES))}
 
 
 def lane_of(queue: str, headers: Headers) -> str:
@@ -43,9 +50,15 @@ def lanes(queue: str) -> list[str]:
     return [queue, *(f"{queue}#{suffix}" for suffix in SUFFIXES)]
 
 
-def shard_of(lane: str) -> int:
-    """Returns a lane's shard number. The lanes for events without a key count as shard 0."""
-    return int(lane.partition("#")[2].removesuffix(URGENT) or 0)
+def event_number(lane: str, seq: int) -> int:
+    """Returns one number for an event's lane and ``seq``, by which the queue's lines know it."""
+    return seq * _LANES_IN_NUMBER + _INDEXES[lane.partition("#")[2]]
+
+
+def split_number(queue: str, number: int) -> tuple[str, int]:
+    """Returns the lane and the ``seq`` of an ``event_number``."""
+    seq, index = divmod(number, _LANES_IN_NUMBER)
+    return f"{queue}#{SUFFIXES[index - 1]}" if index else queue, seq
 
 
 def queue_of(lane: str) -> str:

@@ -99,10 +99,11 @@ RETURNING id
 """
 
 # The next ones are statements of their own, which see all that the sessions have committed.
-# $1 sessions, $2 those whose lease has expired
+# $1 sessions, $2 those whose lease has expired. Exclusive claims have ``claims.EXCLUSIVE_PLACE``, or in release 0.4
+# are listed by their lane's position.
 _RELEASE: Final = """
 UPDATE postroom.claims SET holder = NULL, returns = returns + 1
-WHERE holder = ANY ($1) AND (holder = ANY ($2) OR NOT id = ANY (coalesce((
+WHERE holder = ANY ($1) AND (holder = ANY ($2) OR place <> -2 AND NOT id = ANY (coalesce((
     SELECT held FROM postroom.positions p WHERE p.lane = claims.lane ORDER BY place DESC LIMIT 1), '{}')))
 RETURNING lane
 """
@@ -114,7 +115,7 @@ WHERE id = ANY ($1) AND NOT EXISTS (SELECT FROM postroom.claims WHERE holder = s
 # $1 previous sessions, $2 the new one
 _ADOPT: Final = """
 UPDATE postroom.claims SET holder = $2, returns = returns + 1 WHERE holder = ANY ($1::bigint[])
-RETURNING place, seqs[1], id, lane
+RETURNING place, coalesce(seqs[1], 0), id, lane
 """
 _EXISTING: Final = "SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[])"
 
@@ -173,6 +174,7 @@ def leave(connection: Connection, me: int) -> None:
     """Deletes the session ``me`` and releases its lock. Its events become ready again, without counting a return."""
     with connection.round_trip() as trip:
         trip.execute("DELETE FROM postroom.sessions WHERE id = $1", (me,))
+        trip.execute("DELETE FROM postroom.claims WHERE holder = $1 AND place < 0", (me,))  # they return to the lines
         trip.execute("UPDATE postroom.claims SET holder = NULL WHERE holder = $1", (me,))
     if connection.direct:
         connection.execute(f"SELECT pg_advisory_unlock({SESSION_LOCKS}, $1::int)", (me,))

@@ -7,8 +7,9 @@ it has marked since. Here a claim writes one row for many events:
 - ``claims``: numbers of events that a session holds. Those without a holder are claimed again, before all others, in
   the order of ``place``.
 - ``positions``: how far a lane is handed out. The newest row counts. Its snapshot tells which events were committed
-  then: numbers are drawn when a row is inserted, so a lower one may be committed later. ``held``: the claims of a
-  lane from which one session at a time takes events.
+  then: numbers are drawn when a row is inserted, so a lower one may be committed later. ``held``: the claims
+  whose holders keep other sessions out of the lane.
+- ``lines``: the order in which the events of a queue with keys may start (``lines.py``). It is derived from the rest.
 - ``sessions``: the sessions that may hold events. A session that was removed can settle nothing.
 - ``epoch``: one row that shows whether the database has crashed or moved since these were written (``epoch.py``).
 
@@ -32,7 +33,7 @@ if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module witho
 
 SCHEMA: Final = "postroom"
 
-VERSION: Final = 3
+VERSION: Final = 4
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with upgraded tables, because upgrades only add to the schema. An incompatible upgrade
@@ -204,6 +205,22 @@ IF current_setting('server_version_num')::int >= 150000 THEN
     EXECUTE 'ALTER SEQUENCE ' || pg_get_serial_sequence('postroom.questions', 'seq') || ' SET LOGGED';
     EXECUTE 'ALTER SEQUENCE ' || pg_get_serial_sequence('postroom.cancellations', 'seq') || ' SET LOGGED';
 END IF""",
+    ),
+    3: (
+        """
+CREATE UNLOGGED TABLE IF NOT EXISTS postroom.lines (
+    version bigint NOT NULL,
+    timer float8,
+    reserved_by bigint NOT NULL DEFAULT 0,
+    reserved_until float8 NOT NULL DEFAULT 0,
+    queue text COLLATE "C" NOT NULL,
+    key bytea NOT NULL,
+    state bytea NOT NULL,
+    PRIMARY KEY (queue, key, version)
+) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 20000, vacuum_truncate = off)""",
+        "ALTER TABLE postroom.lines ALTER state SET STORAGE EXTERNAL",
+        "CREATE INDEX IF NOT EXISTS lines_by_timer ON postroom.lines (queue, timer) WHERE timer IS NOT NULL",
+        cancellations.FUNCTION,
     ),
 }
 """The statements that upgrade each version to the next. They also run in a new schema. Prefer new tables to new

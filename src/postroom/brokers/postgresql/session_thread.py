@@ -7,7 +7,8 @@ import math
 import random
 import time
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 import psycopg
 
@@ -21,18 +22,19 @@ from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 
-from . import claims, liveness, turn
+from . import claims, line_statements, liveness, turn
 from .connection import Connection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
 from .faults import explain, is_permanent
 from .flood import Flood
-from .lanes import is_called, lanes, notification, queue_of, shard_of
+from .lanes import LINES, is_called, lanes, notification, queue_of
+from .lines import PostgreSQLLines
 from .link import Listening
 from .namespace import lock_number
 from .schema import DECLARE
 from .sweep import Sweep
-from .turn import Change, Claim, Lane, Subscription, Turn
+from .turn import Change, Claim, Subscription, Turn
 
 POLL_INTERVAL: Final = 1.0
 FAST_POLL_INTERVAL: Final = 0.1
@@ -88,11 +90,9 @@ class PostgreSQLThread(SessionThread):
         self._all_at = self._expire_at = self._pass_on_at = 0.0
 
     def takes(self, queue: str) -> list[str]:
-        """Returns the queue's lanes that are assigned to this session, or all lanes if it has not subscribed yet."""
+        """Returns the queue's lanes that this session knows of, or all lanes if it has not subscribed yet."""
         subscription = self._subscriptions.get(queue)
-        return (
-            lanes(queue) if subscription is None else [its.name for its in [*subscription.lanes.values()] if its.mine]
-        )
+        return lanes(queue) if subscription is None else list(subscription.lanes)
 
     def _work(self) -> None:
         connection = self._connection or self._register()
@@ -105,8 +105,28 @@ class PostgreSQLThread(SessionThread):
             self._promote(connection)
         if self._taken or self.commands or self._wants() or now >= self._resume_at:
             self._turn(connection)
+        if self._poll_at:  # a new subscription learns first whether its keys are held back
+            self._run_rounds(connection, time.monotonic())
         if connection.direct:
             self._listen_or_poll(connection, time.monotonic())
+
+    def _run_rounds(self, connection: Connection, until: float) -> None:
+        """Runs a round for each queue with lines whose round is due by the monotonic time ``until``."""
+        for keyed in self.keyed.values():
+            if keyed.due <= until:
+                self._set_deadline(connection)
+                if deliveries := keyed.run():
+                    self._post(self._session.arrived, deliveries)
+
+    def _new_turn(self, connection: Connection) -> Turn:
+        return Turn(connection, self._id, self._epoch, self._subscriptions, self._in_hand, self.keyed)
+
+    def _update_lines(self, connection: Connection) -> None:
+        for subscription in self._subscriptions.values():
+            self._update_keyed(subscription, partial(self._new_lines, connection, subscription))
+
+    def _new_lines(self, connection: Connection, subscription: Subscription) -> PostgreSQLLines:
+        return PostgreSQLLines(connection, self._id, subscription, self._new_turn(connection).receive)
 
     def _listen_or_poll(self, connection: Connection, now: float) -> None:
         """Stops listening during a flood of notifications, and starts again afterwards."""
@@ -121,8 +141,7 @@ class PostgreSQLThread(SessionThread):
         """Limits how long the next statements wait for the server: a whole lease, or less than ``RECONNECT_GRACE``
         while the session holds ordered or limited events."""
         now = time.monotonic()
-        lanes = (lane for each in self._subscriptions.values() for lane in each.lanes.values())
-        if any(lane.alone and lane.claims for lane in lanes):
+        if any(subscription.is_exclusive and subscription.held for subscription in self._subscriptions.values()):
             connection.give_up_at(max(self._confirmed + SILENCE_WITH_KEYS * RECONNECT_GRACE, now + MIN_TIMEOUT))
         else:
             connection.give_up_at(now + LEASE)
@@ -130,7 +149,7 @@ class PostgreSQLThread(SessionThread):
     def _next_work(self) -> float:
         if self._connection is None or self._wants():
             return 0.0
-        return min(self._poll_at, self._due_at, self._resume_at)
+        return min(self._poll_at, self._due_at, self._resume_at, self._next_round())
 
     def _wants(self) -> bool:
         return any(each.wanted() for each in self._subscriptions.values())
@@ -165,13 +184,20 @@ class PostgreSQLThread(SessionThread):
         addresses other sessions. Passes the notification on if this session cannot take the events. Without
         ``called``, marks all lanes of the queue. An unknown lane triggers a poll."""
         lane = subscription.lanes.get(name)
-        if lane is None:
+        keyed = self.keyed.get(subscription.queue)
+        if name.endswith(LINES):
+            if keyed is not None:
+                keyed.look()
+        elif lane is None:
             self._poll_at = 0.0  # the first events with keys
+        elif keyed is not None:
+            if not called or is_called(called, subscription.rank, subscription.sessions):
+                for notified in subscription.lanes.values() if name == subscription.queue and not called else [lane]:
+                    notified.empty = False
+                keyed.arrived()
         elif not called:
             for each in subscription.lanes.values():
                 each.empty = False
-        elif lane.alone:
-            lane.empty = False
         elif is_called(called, subscription.rank, subscription.sessions):
             lane.empty = False
             if subscription.room(lane) <= 0:
@@ -199,7 +225,6 @@ class PostgreSQLThread(SessionThread):
                 subscription.held = subscription.held_urgent = 0
                 subscription.postponed.clear()
                 for lane in subscription.lanes.values():
-                    lane.claims = 0
                     lane.empty = False
             self._previous.add(self._id)
             self._lose(why, self._confirmed + RECONNECT_GRACE)
@@ -211,7 +236,11 @@ class PostgreSQLThread(SessionThread):
                 subscription.prefetch = 0
             self._resume_at = 0.0
             self._turn(self._connection)
+            for keyed in self.keyed.values():
+                keyed.finish()
             liveness.leave(self._connection, self._id)
+            if self.keyed:
+                self._connection.notify("")
 
     def _close(self) -> None:
         self._connection = None
@@ -223,11 +252,12 @@ class PostgreSQLThread(SessionThread):
     def _register(self) -> Connection:
         connection = self._link.connection()
         self._set_deadline(connection)
-        queues = [each.queue for each in self._subscriptions.values() if each.prefetch]
+        active = [subscription for subscription in self._subscriptions.values() if subscription.prefetch]
+        queues = [subscription.queue for subscription in active]
         connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
         began = time.monotonic()
         registration = liveness.register(connection, self._name, self._id)
-        connection.execute(turn.SUBSCRIBE, (registration.session, queues))
+        connection.execute(turn.SUBSCRIBE, (registration.session, [subscription.name for subscription in active]))
         now = time.monotonic()
         if self._registration is not None:
             self._remove_at = now + RENEWAL_GRACE  # the other consumers have probably lost their connections too
@@ -240,17 +270,19 @@ class PostgreSQLThread(SessionThread):
         self._confirmed = self._renewed = self._polled = began
         self._poll_at = self._sweep.due = 0.0
         self._snapshot = None
+        self._update_lines(connection)
         self._entered()
         return connection
 
     def _turn(self, connection: Connection) -> None:
         self._set_deadline(connection)
-        current = Turn(connection, self._id, self._epoch, self._subscriptions, self._in_hand)
+        current = self._new_turn(connection)
         if time.monotonic() >= self._resume_at:
             self._resume_at = math.inf
             current.resume()
         results = [command.act(current) for command in self._take_commands()]
         current.run()
+        self._update_lines(connection)
         if any(each.postponed for each in self._subscriptions.values()):
             self._resume_at = min(self._resume_at, time.monotonic() + RESUME_INTERVAL)
         if current.subscribed:
@@ -316,12 +348,13 @@ class PostgreSQLThread(SessionThread):
         """Takes over the claims of this consumer's previous sessions, and redelivers their events."""
         began = time.monotonic()
         adopted, self._previous = liveness.adopt(connection, self._id, self._previous)
+        adopted = [(claim, lane) for claim, lane in adopted if not lane.endswith(LINES)]
         if adopted and not self._previous:
             # Fetching the events may wait for a locked table. Their workers go on as long as this is repeated in
             # time.
             self._post(self._session.tell, lambda listener: listener.kept(began + RECONNECT_GRACE))
             connection.give_up_at(began + SILENCE_WITH_KEYS * RECONNECT_GRACE)
-        current = Turn(connection, self._id, self._epoch, self._subscriptions, self._in_hand)
+        current = self._new_turn(connection)
         current.adopt([Claim(claim, lane, 0) for claim, lane in adopted])
         if current.deliveries:
             self._post(self._session.adopted, current.deliveries)
@@ -330,32 +363,32 @@ class PostgreSQLThread(SessionThread):
 
     def _sweep_lanes(self, connection: Connection) -> None:
         """Runs the ``Sweep`` on the queues of which this session is the first subscriber. Notifies the lanes that
-        have ready events, if they were thought to be empty or belong to another session."""
+        have ready events, if they were thought to be empty."""
         first = [each for each in self._subscriptions.values() if each.prefetch and each.rank == 0]
-        if first:
-            for lane in self._sweep.run(connection, [name for each in first for name in each.lanes]):
-                known = self._subscriptions[queue_of(lane)].lanes[lane]
-                if known.empty or not known.mine:
-                    known.empty = False
-                    connection.notify(lane)
+        if not first:
+            return
+        # The position of a queue with lines stays before all its events.
+        names = [name for subscription in first if subscription.demand is None for name in subscription.lanes]
+        for lane in self._sweep.run(connection, names):
+            known = self._subscriptions[queue_of(lane)].lanes[lane]
+            if known.empty:
+                known.empty = False
+                connection.notify(lane)
 
     def _read_changes(self, connection: Connection, now: float) -> None:
         """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
         due time. Passes pauses and questions on to the loop. Raises Lost if the session was removed."""
         subscribed = {each.queue: each for each in self._subscriptions.values() if each.prefetch}
-        empty = {
-            lane.name: lane
-            for each in subscribed.values()
-            for lane in each.lanes.values()
-            if lane.mine and lane.empty
-        }
-        plain = [each.queue for each in subscribed.values() if not each.keyed]
+        empty = {lane.name: lane for each in subscribed.values() for lane in each.lanes.values() if lane.empty}
+        plain = [each.queue for each in subscribed.values() if not each.has_shards]
+        with_lines = [queue for queue in subscribed if queue in self.keyed]
         with connection.round_trip() as trip:
             standing = trip.execute(claims.STANDING, (self._id, self._overdue, self._promoted_until))
             paused = trip.execute(claims.PAUSED)
             ready = trip.execute(claims.READY, (list(empty) if self._snapshot else [], self._snapshot))
             keyed = trip.execute(claims.KEYED, (plain,))
-            ranks = trip.execute(claims.RANKS, (self._id, list(subscribed)))
+            changes = trip.execute(line_statements.CHANGES, (with_lines,)) if with_lines else None
+            ranks = trip.execute(claims.RANKS, (self._id, [each.name for each in subscribed.values()]))
             questions = trip.execute(claims.QUESTIONS, (self._id,))
             trip.commit()
         ((registered, snapshot, next_due),) = standing.fetchall()
@@ -370,41 +403,31 @@ class PostgreSQLThread(SessionThread):
         for (name,) in ready.fetchall():
             empty[name].empty = False
         for (queue,) in keyed.fetchall():
-            subscribed[queue].keyed = True
-        for queue, rank, sessions in ranks.fetchall():
-            subscribed[queue].rank, subscribed[queue].sessions = rank, sessions
+            subscribed[queue].add_shards()
+        for name, rank, sessions in ranks.fetchall():
+            subscription = subscribed[queue_of(name)]
+            subscription.rank, subscription.sessions = rank, sessions
         all_paused = {queue for (queue,) in paused.fetchall()}
-        for each in subscribed.values():
-            each.keys_held_back = now < self._keys_from
-            if each.paused != (each.queue in all_paused):
-                each.paused = not each.paused
-                self._post(self._session.paused, each.queue, each.paused)
-            if each.keyed:
-                self._share(each)
+        for subscription in subscribed.values():
+            was_open = not (subscription.paused or subscription.keys_held_back)
+            subscription.keys_held_back = now < self._keys_from
+            if subscription.paused != (subscription.queue in all_paused):
+                subscription.paused = not subscription.paused
+                self._post(self._session.paused, subscription.queue, subscription.paused)
+            if not was_open and subscription.queue in self.keyed:
+                self.keyed[subscription.queue].look()
+        self._look_at_changed_lines([] if changes is None else changes.fetchall())
         for question in questions.fetchall():
             self._ask(*question)
 
-    def _share(self, subscription: Subscription) -> None:
-        """Divides the exclusive lanes among the queue's sessions by rank, and recalls the events of the lanes that
-        this session loses. All sessions compute the same assignment. Until they agree, the claim statement still
-        keeps each lane to one session at a time."""
-        lost = set()
-        for name in lanes(subscription.queue):
-            lane = subscription.lanes.get(name)
-            if lane is None:
-                lane = subscription.lanes[name] = Lane(name, alone=True)
-            if not lane.alone:
-                continue
-            mine = shard_of(name) % subscription.sessions == subscription.rank
-            if lane.mine and not mine and lane.claims:
-                lost.add(name)
-            lane.empty = lane.empty and lane.mine  # no poll has covered it while it was another session's
-            lane.mine = mine
-        if lost:
-            gone = {seq for seq, claim in self._in_hand.items() if claim.lane in lost}
-            self._post(
-                self._session.tell, lambda its: its.recalled(subscription.queue, lambda each: each.tag in gone)
-            )
+    def _look_at_changed_lines(self, rows: list[tuple[Any, ...]]) -> None:
+        """Asks for a round in each queue that has new events, or whose row of ``CHANGES`` shows a change."""
+        for queue, version, subscribers, has_foreign in rows:
+            keyed = self.keyed[queue]
+            if not all(lane.empty for lane in self._subscriptions[queue].lanes.values()):
+                keyed.arrived()
+            if has_foreign or keyed.seen != (version, frozenset(subscribers)):
+                keyed.look()
 
     def _ask(
         self, seq: int, asker: str, expires: float, queue: str | None, event: str | None, how: str | None

@@ -12,7 +12,7 @@ from typing import Final
 from postroom.brokers.tables.broker import Statements
 
 from .claims import late_events
-from .lanes import SUFFIXES, URGENT
+from .lanes import LINES, SUFFIXES, URGENT
 from .liveness import IS_DEAD, LIVE
 from .schema import NOW
 
@@ -28,12 +28,17 @@ _SUFFIXES: Final = f"unnest('{{{','.join(SUFFIXES)}}}'::text[]) suffix"
 
 def _positions(queues: str) -> str:
     """Returns a WITH clause. Its ``positions`` has the lanes of ``queues``, an SQL array, and how far each has been
-    handed out. Its ``dead`` has the dead sessions."""
+    handed out. The position of a queue with lines stays at 0, so ``taken`` has the numbers beyond it that are
+    claimed. Its ``dead`` has the dead sessions."""
     return f"""
 WITH dead AS MATERIALIZED (
     SELECT id FROM postroom.sessions WHERE {IS_DEAD}
+), all_claims AS MATERIALIZED (
+    SELECT lane, seqs FROM postroom.claims
 ), positions AS MATERIALIZED (
-    SELECT wanted.*, position.* FROM (
+    SELECT wanted.*, position.*, CASE WHEN position.seq > 0 OR held = '{{}}' THEN '{{}}' ELSE ARRAY(
+        SELECT unnest(seqs) FROM all_claims WHERE all_claims.lane = wanted.lane) END AS taken
+    FROM (
         SELECT queue, queue AS lane FROM unnest({queues}) queue
         UNION ALL
         SELECT queue, queue || '#' || suffix FROM unnest({queues}) queue, {_SUFFIXES}
@@ -50,7 +55,9 @@ WITH dead AS MATERIALIZED (
 _OF_ALL: Final = _positions("$1::text[]")
 _OF_ONE: Final = _positions("ARRAY[$1::text]")
 _FREE: Final = "(holder IS NULL OR holder IN (SELECT id FROM dead))"
-_AHEAD: Final = "postroom.events e WHERE e.lane = positions.lane AND e.seq > positions.seq"
+_AHEAD: Final = (
+    "postroom.events e WHERE e.lane = positions.lane AND e.seq > positions.seq AND e.seq <> ALL (positions.taken)"
+)
 
 
 def _ready(each: str, most: str = _FEW) -> str:
@@ -159,8 +166,8 @@ SELECT queue, 'delayed', {_count_delayed(f"lane = positions.lane AND {_NOT_DUE}"
 UNION ALL
 SELECT name, 'dead', {_count("postroom.dead d WHERE d.queue = name")}, NULL FROM unnest($1::text[]) name
 UNION ALL
-SELECT queue, 'consumers', count(*), NULL FROM postroom.subscriptions
-WHERE queue = ANY ($1) AND session NOT IN (SELECT id FROM dead) GROUP BY queue
+SELECT name, 'consumers', count(*), NULL FROM unnest($1::text[]) name, postroom.subscriptions
+WHERE queue IN (name, name || '{LINES}') AND session NOT IN (SELECT id FROM dead) GROUP BY name
 UNION ALL
 SELECT name, 'paused', 1, NULL FROM postroom.queues WHERE paused AND name = ANY ($1)
 """  # noqa: S608
@@ -189,17 +196,19 @@ FROM positions, LATERAL (
 STATEMENTS: Final = Statements(
     queues=_QUEUES,
     figures=_FIGURES,
-    consumers=f"SELECT count(*) FROM postroom.subscriptions WHERE queue = $1 AND session IN ({LIVE})",  # noqa: S608
+    consumers=f"""
+SELECT count(*) FROM postroom.subscriptions WHERE queue IN ($1, $1 || '{LINES}') AND session IN ({LIVE})
+""",  # noqa: S608
     delayed=f"SELECT {_count_delayed(_NOT_DUE)}",
-    # While a session holds events of a lane for one session at a time, and of the one beside it, these wait for it.
+    # The events of a lane wait while another session keeps this one out of it.
     waits=f"""
-{_OF_ONE}, taken AS MATERIALIZED (
+{_OF_ONE}, fenced AS MATERIALIZED (
     SELECT rtrim(lane, '#{URGENT}') AS lane FROM positions
     WHERE EXISTS (SELECT FROM postroom.claims WHERE id = ANY (held) AND NOT {_FREE})
 )
 SELECT NOT EXISTS (SELECT FROM postroom.queues WHERE paused AND name = $1) AND (
     WITH positions AS (
-        SELECT * FROM positions WHERE lane = ANY ($2) AND rtrim(lane, '#{URGENT}') NOT IN (SELECT lane FROM taken)
+        SELECT * FROM positions WHERE lane = ANY ($2) AND rtrim(lane, '#{URGENT}') NOT IN (SELECT lane FROM fenced)
     )
     SELECT EXISTS {_ready("LIMIT 1")}
         OR EXISTS (SELECT FROM positions, postroom.delayed d WHERE d.lane = positions.lane AND {_OVERDUE}))

@@ -7,7 +7,7 @@ repeated without that event. That event stays claimed, and later turns try to se
 
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import psycopg
@@ -18,7 +18,8 @@ from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.session import Delivery
+from postroom.brokers.keyed import KeyedSubscription
+from postroom.brokers.session import Delivery, KeyDemand
 from postroom.brokers.tables.claims import Lost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded
 from postroom.brokers.tables.publish import NOTIFY_HORIZON
@@ -26,7 +27,7 @@ from postroom.errors import BrokerError
 
 from . import arrays, claims, faults
 from .connection import IMPATIENT, Connection
-from .lanes import URGENT, beside, queue_of
+from .lanes import LINES, URGENT, beside, event_number, lanes, queue_of
 from .round_trip import Result, RoundTrip
 from .schema import DECLARE
 
@@ -35,6 +36,8 @@ log = logging.getLogger("postroom.postgresql")
 MAX_POSTPONED: Final = 1000
 """The number of postponed settlements at which a session stops claiming events of their queue. It limits how many
 finished events run again if the consumer stops."""
+
+_claim_numbers = itertools.count(1)
 
 REPLY: Final = """
 INSERT INTO postroom.replies (caller, id, expires, headers, body) VALUES ($1, $2, $3, $4, $5)
@@ -59,19 +62,14 @@ class Claim(Struct, eq=False):
 class Lane(Struct, eq=False):
     """This session's view of a lane (see ``lanes.py``).
 
-    - ``alone``: only one session at a time may hold its events.
     - ``empty``: the last claim or poll found nothing more for this session.
     - ``blocked``: the cause was a pause or another session's claim, so the next poll tries again.
-    - ``drained``: the last claim took all that there was, so the next one is probably small.
-    - ``mine``: the lane is assigned to this session. If it is not, its new owner waits until ``claims`` is 0."""
+    - ``drained``: the last claim took all that there was, so the next one is probably small."""
 
     name: str
-    alone: bool
     empty: bool = False
     blocked: bool = False
     drained: bool = False
-    mine: bool = True
-    claims: int = 0
 
     @property
     def urgent(self) -> bool:
@@ -82,8 +80,6 @@ class Subscription(TableSubscription, kw_only=True):
     """The state of a subscription on PostgreSQL, with its ``lanes`` by name."""
 
     lanes: dict[str, Lane]
-    keyed: bool = False
-    """Whether the session also consumes the lanes of events with keys."""
     rank: int = 0
     """This session's index among the queue's subscribers, of which there are ``sessions``."""
     sessions: int = 1
@@ -93,20 +89,37 @@ class Subscription(TableSubscription, kw_only=True):
     """The settlements that wait for a locked row, in order, by the event's number. None is an acknowledgement. These
     events do not count as ``held``."""
 
+    @property
+    def name(self) -> str:
+        """The name under which the session subscribes."""
+        return self.queue if self.demand is None else self.queue + LINES
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether other sessions must not get an event, or others of its key, while it may still run here."""
+        return self.demand is not None and self.demand.rules.is_exclusive
+
+    @property
+    def has_shards(self) -> bool:
+        """Whether the session also consumes the lanes of events with keys."""
+        return len(self.lanes) > 2
+
+    def add_shards(self) -> None:
+        self.lanes |= {name: Lane(name) for name in lanes(self.queue) if name not in self.lanes}
+
     def room(self, lane: Lane) -> int:
         """Returns how many events of this lane may be claimed."""
         free = self.prefetch - self.held
         return self.beyond - self.held_urgent if free <= 0 and lane.urgent else free
 
     def wanted(self) -> list[Lane]:
-        """Returns this session's lanes that may have events and that it has room for. Returns none while the queue is
-        paused or too many settlements are postponed, and no exclusive lanes while ``keys_held_back``."""
+        """Returns the lanes that may have events and that this session has room for. Returns none while the queue is
+        paused or too many settlements are postponed, and none for a queue with lines."""
         if self.paused or (self.held >= self.prefetch and self.held_urgent >= self.beyond):
             return []
-        if len(self.postponed) >= MAX_POSTPONED:
+        if len(self.postponed) >= MAX_POSTPONED or self.demand is not None:
             return []
-        lanes = [lane for lane in self.lanes.values() if lane.mine and not lane.empty and self.room(lane) > 0]
-        return [lane for lane in lanes if not lane.alone] if self.keys_held_back else lanes
+        return [lane for lane in self.lanes.values() if not lane.empty and self.room(lane) > 0]
 
 
 class Change(Struct, eq=False):
@@ -129,9 +142,8 @@ class Change(Struct, eq=False):
 
 class Turn:
     """Implements ``tables.commands.Turn``: collects the commands' statements, and sends them in ``run``. ``in_hand``
-    maps the numbers of the held events to their claims. Read ``deliveries`` after ``run``."""
-
-    _numbers = itertools.count(1)
+    maps the numbers of the held events to their claims. Read ``deliveries`` after ``run``, which also tells ``keyed``
+    about the events that have left."""
 
     def __init__(
         self,
@@ -140,7 +152,9 @@ class Turn:
         epoch: str,
         subscriptions: dict[str, Subscription],
         in_hand: dict[int, Claim],
+        keyed: Mapping[str, KeyedSubscription],
     ) -> None:
+        self._keyed = keyed
         self._connection = connection
         self._server = connection.server
         self._session = session
@@ -171,6 +185,9 @@ class Turn:
 
     def give_back(self, seqs: dict[str, list[int]]) -> bool:
         for queue, numbers in seqs.items():
+            keyed = self._keyed.get(queue)
+            if keyed is not None:
+                keyed.returned([event_number(self._in_hand[seq].lane, seq) for seq in numbers])
             by_claim: dict[Claim, list[int]] = {}
             for seq in numbers:
                 by_claim.setdefault(self._in_hand[seq], []).append(seq)
@@ -178,9 +195,9 @@ class Turn:
             for claim, back in by_claim.items():
                 # The settled events stay too, because their settlement may be postponed.
                 stay = sorted(seq for seq, its in (self._in_hand | self._settled).items() if its is claim)
-                values = self._session, claim.id, sorted(back), stay, self._new_id()
-                self._back.append(Change(claims.GIVE_BACK, values, queue))
-            for lane in self._subscriptions[queue].lanes.values():
+                values = self._session, claim.id, sorted(back), stay, new_claim_id(self._session)
+                self._back.append(Change(claims.GIVE_BACK, values, queue if keyed is None else None))
+            for lane in self._subscriptions[queue].lanes.values() if keyed is None else ():
                 lane.empty = False
         return True
 
@@ -190,6 +207,12 @@ class Turn:
                 claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < NOTIFY_HORIZON else None
             )
         return self._move(claims.REQUEUE, seq, (encoded(headers),), queue)
+
+    def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
+        self._keyed[queue].retried(event_number(self._in_hand[seq].lane, seq), delay)
+        change = self.note([seq], headers)
+        self.give_back({queue: [seq]})
+        return change
 
     def bury(self, queue: str, seq: int, headers: Headers) -> Change:
         return self._move(claims.BURY, seq, (encoded(headers), queue))
@@ -203,27 +226,30 @@ class Turn:
         self._change(REPLY, values, f"reply {caller}")
         return True
 
-    def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> bool:
-        self.subscribed = True
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> bool:
         known = self._subscriptions.get(queue)
         if prefetch == 0:
+            self.subscribed = True
             if known is not None:
                 known.prefetch = known.beyond = 0
-                self._change(UNSUBSCRIBE, (self._session, queue), "")
+                self._change(UNSUBSCRIBE, (self._session, known.name), "")
             return True
         if known is None:
-            lanes = {name: Lane(name, alone=limited) for name in (queue, beside(queue))}
+            plain_lanes = {name: Lane(name) for name in (queue, beside(queue))}
             # The session's next poll, which follows at once, decides about keys.
-            known = self._subscriptions[queue] = Subscription(queue, lanes=lanes, keys_held_back=True)
+            known = self._subscriptions[queue] = Subscription(queue, lanes=plain_lanes, keys_held_back=True)
+        known.demand = keys
+        if keys is not None:
+            known.add_shards()
         if known.prefetch == 0:
             known.paused = False  # if it is paused, the session's thread will find that and report it
             self._change(DECLARE, ([queue],))
-            self._change(SUBSCRIBE, (self._session, [queue]), "")
+            self._change(SUBSCRIBE, (self._session, [known.name]), "")
+        if known.prefetch == 0 or keys is None:
+            self.subscribed = True
+            for lane in known.lanes.values():
+                lane.empty = False
         known.prefetch, known.beyond = prefetch, beyond
-        known.keyed = known.keyed or ordered or limited
-        known.lanes[queue].alone = known.lanes[beside(queue)].alone = limited
-        for lane in known.lanes.values():
-            lane.empty = False
         return True
 
     # The round trip.
@@ -263,6 +289,24 @@ class Turn:
         if standing is not None and not standing.fetchall()[0][0]:
             raise Lost
         self._delete_empty()
+        if self._keyed:
+            self._report_deleted()
+
+    def _report_deleted(self) -> None:
+        deleted: dict[str, list[int]] = {}
+        for seq, claim in self._settled.items():
+            deleted.setdefault(queue_of(claim.lane), []).append(event_number(claim.lane, seq))
+        for queue in deleted.keys() & self._keyed.keys():
+            self._keyed[queue].deleted(deleted[queue])
+
+    def receive(self, claim: Claim, rows: list[tuple[Any, ...]]) -> list[Delivery]:
+        """Counts the events of a claim from a queue's lines as held, and returns their deliveries. Deletes the claim
+        if it has none."""
+        subscription = self._subscriptions[queue_of(claim.lane)]
+        self.deliveries, self._empty = [], []
+        self._received(subscription, subscription.lanes[claim.lane], claim, rows)
+        self._delete_empty()
+        return self.deliveries
 
     def adopt(self, adopted: Sequence[Claim]) -> None:
         """Fetches the events of claims that this session has taken over, counts them as held, and adds them to
@@ -273,6 +317,11 @@ class Turn:
             subscription = self._subscriptions[queue_of(claim.lane)]
             self._received(subscription, subscription.lanes[claim.lane], claim, events.fetchall())
         self._delete_empty()
+        for delivery in self.deliveries:
+            if (keyed := self._keyed.get(delivery.queue)) is not None:
+                keyed.adopted([event_number(self._in_hand[delivery.tag].lane, delivery.tag)])
+        # The events of a key may be in several claims.
+        self.deliveries.sort(key=lambda delivery: delivery.tag if delivery.queue in self._keyed else 0)
 
     def _claim(self, trip: RoundTrip) -> Callable[[], None]:
         """Claims from each lane in a transaction of its own, and fetches all events in one more. Returns the function
@@ -280,13 +329,13 @@ class Turn:
         asked = []
         for subscription in self._subscriptions.values():
             for lane, limit in _shares(subscription):
-                claim = Claim(self._new_id(), lane.name, 0)
+                claim = Claim(new_claim_id(self._session), lane.name, 0)
                 trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
                 values = lane.name, limit, self._session, claim.id
-                if lane.drained and not lane.alone:
+                if lane.drained:
                     taken = trip.execute(claims.CLAIM_ALL, values)
                 else:
-                    taken = trip.execute(claims.CLAIM, (*values, lane.alone, False, beside(lane.name)))
+                    taken = trip.execute(claims.CLAIM, (*values, False))
                 asked.append((subscription, lane, limit, claim, taken))
                 trip.commit()
         fetched = [self._fetch(trip, claim) for *_, claim, _ in asked]
@@ -295,7 +344,7 @@ class Turn:
         def receive() -> None:
             for (subscription, lane, limit, claim, taken), events in zip(asked, fetched, strict=True):
                 rows = taken.fetchall()
-                if lane.drained and not lane.alone:
+                if lane.drained:
                     size = rows[0][0] if rows else 0
                     lane.empty, lane.blocked = bool(rows), False
                 else:
@@ -315,6 +364,7 @@ class Turn:
     def _received(self, subscription: Subscription, lane: Lane, claim: Claim, rows: list[tuple[Any, ...]]) -> None:
         rows.sort()
         size = 0
+        is_ordered = subscription.demand is not None and subscription.demand.rules.ordered
         for seq, event_id, headers, published, body, returns in rows:
             if seq in self._in_hand:
                 continue  # only in inconsistent tables; if it is another event, the sweep hands it out later
@@ -322,13 +372,11 @@ class Turn:
             claim.left += 1
             self._in_hand[seq] = claim
             message = Message(event_id, body, decoded(headers), published)
-            if lane.alone and (key := h.key(message.headers)) is not None:
+            if is_ordered and (key := h.key(message.headers)) is not None:
                 claim.keys[seq] = key
             self.deliveries.append(Delivery(subscription.queue, message, returns, seq, epoch=self._epoch))
         subscription.claimed(claim.left, size, lane.urgent)
-        if claim.left:
-            lane.claims += 1
-        else:
+        if not claim.left:
             self._empty.append(claim)
 
     def _delete_empty(self) -> None:
@@ -455,10 +503,6 @@ class Turn:
             self._done[claim.lane] = [], []
         if not claim.left:
             self._done[claim.lane][1].append(claim.id)
-            lane = subscription.lanes[claim.lane]
-            lane.claims -= 1
-            if not lane.mine and not lane.claims:
-                self._notify.add(queue)  # another session waits for this lane
         return claim.lane
 
     def _keep_claimed(self, seq: int) -> Lane:
@@ -467,13 +511,13 @@ class Turn:
         lane = self._subscriptions[queue_of(claim.lane)].lanes[claim.lane]
         if not claim.left:
             self._done[claim.lane][1].remove(claim.id)
-            lane.claims += 1
         claim.left += 1
         self._in_hand[seq] = claim
         return lane
 
-    def _new_id(self) -> int:
-        return self._session << 32 | next(self._numbers) & 0xFFFFFFFF
+
+def new_claim_id(session: int) -> int:
+    return session << 32 | next(_claim_numbers) & 0xFFFFFFFF
 
 
 def _shares(subscription: Subscription) -> Iterable[tuple[Lane, int]]:

@@ -75,6 +75,7 @@ class RabbitMQBroker(Broker):
 
     keeps_positions = False
     knows_consumers = False
+    keeps_lines = False
     lists_queues = False
     counts_exactly = False
     shows_events = False

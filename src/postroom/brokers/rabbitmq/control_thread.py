@@ -103,6 +103,8 @@ class ControlThread:
             pool = self._running_pool()
         except RuntimeError:  # Python starts no thread at the end of a program.
             return on_new_loop(lambda: self._run_once(work), "postroom-control")
+        if asyncio._get_running_loop() is pool.loop:  # a callback of another operation cannot wait for its own thread
+            return on_new_loop(lambda: self._run_once(work), "postroom-control")
         outcome: Future[T] = Future()
         ended = gate()
 

@@ -18,7 +18,7 @@ from postroom.base.wire.reply import Reply
 from postroom.base.wire.reserved_names import records_starts
 from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.questions import Cancel, Cancelling
-from postroom.brokers.session import Delivery, InHandLimit, Listener, Session
+from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener, Session
 from postroom.errors import BrokerError, SettingsError
 
 from . import messages, notices, topology, unroutable
@@ -332,9 +332,9 @@ class RabbitMQSession(Session):
 
     # Subscriptions
 
-    def subscribe(
-        self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0
-    ) -> None:
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
+        ordered = keys is not None and keys.rules.ordered
+        limited = keys is not None and keys.rules.throttle is not None
         if limited:
             self._limited.add(queue)
         if ordered:

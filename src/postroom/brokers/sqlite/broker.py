@@ -134,7 +134,10 @@ class SQLiteBroker(TableBroker):
         self._release_dead_sessions()
         # READY comes last, to catch the events that become ready meanwhile.
         states = (DELAYED, BLOCKED, READY)
-        return sum(self._delete(queue, "events", f"state = {state} AND", on_deleted) for state in states)
+        deleted = sum(self._delete(queue, "events", f"state = {state} AND", on_deleted) for state in states)
+        with self._writing() as connection:  # the next consumer builds them again, without the deleted events
+            connection.execute("DELETE FROM lines WHERE queue = (SELECT id FROM queues WHERE name = ?)", (queue,))
+        return deleted
 
     def purge_dead(self, queue: str) -> int:
         return self._delete(queue, "dead", "", ignore_deleted)

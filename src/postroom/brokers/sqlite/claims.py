@@ -9,7 +9,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.columns import valid
 
-from .schema import DELAYED, IN_HAND, NEXT_URGENT, READY
+from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY
 
 PROMOTE_BATCH_SIZE = 500
 
@@ -22,22 +22,30 @@ OTHERS: Places = (1, (1 << 63) - 1)
 _BODIES = "CAST(group_concat(body, '') AS BLOB)"
 _HEX_BODIES = "group_concat(hex(body), '')"
 """The replacement for ``_BODIES`` before SQLite 3.37, in which ``group_concat`` stops at a zero byte."""
-# With 17 digits, a float survives the round trip through text.
-_OLDEST = f"""
-SELECT json_group_array(json_array(seq, id, CASE WHEN json_valid(headers) THEN json(headers) END,
-                                   json(printf('%!.17g', published)), returns, length(body))),
+HEADERS = "CASE WHEN json_valid(headers) THEN json(headers) END"
+"""SQL for an event's headers inside a JSON array."""
+
+
+def exact(number: str) -> str:
+    """Returns SQL for a float inside a JSON array. With 17 digits, it survives the round trip through text."""
+    return f"json(printf('%!.17g', {number}))"
+
+
+def _select(condition: str) -> str:
+    return f"""
+SELECT json_group_array(json_array(seq, id, {HEADERS}, {exact("published")}, returns, length(body))),
        {_BODIES if sqlite3.sqlite_version_info >= (3, 37) else _HEX_BODIES}, max(seq)
-FROM (SELECT seq, id, headers, published, returns, CAST(body AS BLOB) AS body FROM events
-      WHERE state = {READY} AND queue = (SELECT id FROM queues WHERE id = ? AND paused = 0)
-        AND seq BETWEEN ? AND ?
-      ORDER BY seq LIMIT ?)
+FROM (SELECT seq, id, headers, published, returns, CAST(body AS BLOB) AS body FROM events {condition})
 """  # noqa: S608
+
+
+_OLDEST = _select(f"""
+WHERE state = {READY} AND queue = (SELECT id FROM queues WHERE id = ? AND paused = 0) AND seq BETWEEN ? AND ?
+ORDER BY seq LIMIT ?""")  # noqa: S608
+_NUMBERS = f"WHERE seq IN (SELECT value FROM json_each(?1)) AND +queue = ?2 AND +state IN ({READY}, {BLOCKED})"  # noqa: S608
+_BY_NUMBER = _select(_NUMBERS)
 _CLAIM = f"""
 UPDATE events SET state = {IN_HAND}, holder = ? WHERE state = {READY} AND queue = ? AND seq BETWEEN ? AND ?
-"""  # noqa: S608
-_OTHERS = f"""
-SELECT EXISTS (SELECT 1 FROM subscriptions WHERE queue = ?1 AND hold < ?2)
-    OR EXISTS (SELECT 1 FROM events WHERE state = {IN_HAND} AND queue = ?1 AND holder != ?2)
 """  # noqa: S608
 
 
@@ -50,22 +58,31 @@ def claim(
     if last is None:
         return [], 0
     connection.execute(_CLAIM, (session, number, places[0], last))
+    return _deliveries(queue, rows, bodies)
+
+
+def claim_numbers(
+    connection: sqlite3.Connection, session: int, queue: str, number: int, seqs: list[int]
+) -> list[Delivery]:
+    """Claims those of these events of the queue with the id ``number`` that still wait, and returns them."""
+    ((rows, bodies, last),) = connection.execute(_BY_NUMBER, (str(seqs), number)).fetchall()
+    if last is None:
+        return []
+    connection.execute(f"UPDATE events SET state = {IN_HAND}, holder = ?3 {_NUMBERS}", (str(seqs), number, session))  # noqa: S608
+    return _deliveries(queue, rows, bodies)[0]
+
+
+def _deliveries(queue: str, rows: str, bodies: bytes | str) -> tuple[list[Delivery], int]:
     if isinstance(bodies, str):
         bodies = bytes.fromhex(bodies)
     deliveries = []
     start = 0
-    for seq, event_id, headers, published, returns, size in _decoded(rows):
+    for seq, event_id, headers, published, returns, size in decode_rows(rows):
         end = start + size
         message = Message(event_id, bodies[start:end], valid(headers) if headers else {}, published)
         deliveries.append(Delivery(queue, message, returns, seq))
         start = end
     return deliveries, start
-
-
-def others_take(connection: sqlite3.Connection, number: int, session: int) -> bool:
-    """Returns whether another session subscribed to this queue earlier, or still holds events of it."""
-    ((others,),) = connection.execute(_OTHERS, (number, session)).fetchall()
-    return bool(others)
 
 
 def promote(connection: sqlite3.Connection, now: float) -> set[int]:
@@ -91,15 +108,12 @@ def promote(connection: sqlite3.Connection, now: float) -> set[int]:
     return {queue for _, queue in rows}
 
 
-_Row = tuple[int, str, Any, float, int, int]
-_rows = msgspec.json.Decoder(list[_Row])
-
-
-def _decoded(rows: str) -> list[_Row]:
+def decode_rows(rows: str) -> list[Any]:
+    """Parses the result of ``json_group_array``."""
     try:
-        return _rows.decode(rows)
+        decoded: list[Any] = msgspec.json.decode(rows)
     except msgspec.DecodeError:
         import json  # accepts numbers that are out of range, as SQLite does
 
-        decoded: list[_Row] = json.loads(rows, parse_int=lambda digits: int(digits) if len(digits) <= 20 else None)
-        return decoded
+        decoded = json.loads(rows, parse_int=lambda digits: int(digits) if len(digits) <= 20 else None)
+    return decoded

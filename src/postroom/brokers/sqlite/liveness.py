@@ -28,7 +28,7 @@ from postroom.brokers.tables.claims import LEASE
 
 from . import beside, wake
 from . import connection as connections
-from .schema import IN_HAND, READY
+from .schema import IN_HAND, RETURNED_STATE
 
 CONSUMERS = "-consumers"
 """The suffix that turns the database's path into that of the lock files' folder."""
@@ -147,7 +147,7 @@ def remove(connection: sqlite3.Connection, session: int, returns: int) -> list[i
     queues = [queue for (queue,) in connection.execute(select, (session,)).fetchall()]
     if queues:
         connection.execute(
-            f"UPDATE events SET state = {READY}, holder = NULL, returns = returns + ?"  # noqa: S608
+            f"UPDATE events SET state = {RETURNED_STATE}, holder = NULL, returns = returns + ?"  # noqa: S608
             f" WHERE state = {IN_HAND} AND holder = ?",
             (returns, session),
         )

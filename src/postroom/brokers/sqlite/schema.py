@@ -20,7 +20,8 @@ it must outlive a reboot; in a ready row it tells since when the event has been 
 Urgent events have numbers below 0, in every state, so they come first. ``NEXT_URGENT`` is the place behind them. All
 others get the highest number plus 1 from SQLite. So that this is above 0, the row 0 is always there. It is no event.
 
-A row of ``holds`` is a session. ``events.holder`` and ``subscriptions.hold`` have its ``id``.
+A row of ``holds`` is a session. ``events.holder`` and ``subscriptions.hold`` have its ``id``. ``lines`` has
+the order in which the events of a queue with keys may start (``lines.py``).
 """
 
 import sqlite3
@@ -42,7 +43,14 @@ NEXT_URGENT: Final = (
 )
 """SQL for the sequence number of the next urgent event. It can number only one event per statement."""
 
-VERSION: Final = 7
+RETURNED_STATE: Final = f"""
+CASE WHEN key IS NOT NULL AND EXISTS (
+    SELECT 1 FROM events earlier
+    WHERE earlier.queue = events.queue AND earlier.key = events.key AND earlier.seq < events.seq
+) THEN {BLOCKED} ELSE {READY} END"""  # noqa: S608
+"""SQL for the state of an event that returns from a session, which may have held several of its key."""
+
+VERSION: Final = 8
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with an upgraded file, because upgrades only add to the schema. An incompatible upgrade
@@ -141,6 +149,16 @@ CREATE TABLE IF NOT EXISTS streams (
 )""",
     'CREATE INDEX IF NOT EXISTS entries_of_stream ON streams (stream, "offset")',
     "CREATE UNIQUE INDEX IF NOT EXISTS ids_of_stream ON streams (stream, id)",
+    """
+CREATE TABLE IF NOT EXISTS lines (
+    queue INTEGER NOT NULL,
+    key TEXT NOT NULL,
+    version INTEGER NOT NULL,
+    timer REAL,
+    state BLOB NOT NULL,
+    PRIMARY KEY (queue, key)
+) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS lines_by_timer ON lines (queue, timer) WHERE timer IS NOT NULL",
     *results.SQLITE,
     f"PRAGMA application_id = {BROKER_FILE_ID}",
 )

@@ -1,5 +1,6 @@
 """The thread of an SQLite session. It owns the connection and works in turns, one transaction each: it runs the
 loop's commands, makes due events ready, and claims the next events. Between turns it waits for a command, a datagram
+from .lines import SQLiteLines
 from a publisher, or the next due time. Every half second it polls for other processes' changes."""
 
 import asyncio
@@ -17,6 +18,7 @@ from . import liveness, questions, replies, wake
 from .claims import OTHERS, URGENT
 from .connection import CommitUnknown, Handle
 from .faults import busy, explain, is_permanent
+from .lines import SQLiteLines
 from .liveness import Registered, Registration
 from .schema import declare
 from .turn import Subscription, Turn, clock_was_set_back, enter, ready, restart_delays, standing
@@ -43,9 +45,7 @@ class SQLiteThread(SessionThread):
         self._version: tuple[int, int] | None = None
 
     def takes(self, queue: str) -> list[str]:
-        """Returns the queue's only lane, or nothing while another session consumes this limited queue."""
-        subscription = self._subscriptions.get(queue)
-        return [] if subscription is not None and subscription.stands_by else [queue]
+        return [queue]
 
     # All below runs in the thread.
 
@@ -58,6 +58,39 @@ class SQLiteThread(SessionThread):
             self._poll_at = now + liveness.PROBE_INTERVAL
         if self._registered and self._has_work():
             self._turn()
+        if self._registered and self.keyed:
+            self._run_rounds()
+
+    def _run_rounds(self) -> None:
+        """Runs the rounds that are due in the queues with lines."""
+        for queue, keyed in self.keyed.items():
+            subscription = self._subscriptions[queue]
+            if not subscription.empty:
+                subscription.empty = True
+                keyed.arrived()
+            if keyed.due > time.monotonic():
+                continue
+            try:
+                deliveries = keyed.run()
+            except Lost as error:
+                self._lose(str(error))
+                return
+            except (sqlite3.DataError, MemoryError):  # too large for one result
+                if not keyed.halve_batch():
+                    raise
+                continue
+            if deliveries:
+                subscription.held += len(deliveries)
+                self._post(self._session.arrived, deliveries)
+
+    def _update_lines(self) -> None:
+        for subscription in self._subscriptions.values():
+            self._update_keyed(subscription, partial(self._new_lines, subscription))
+
+    def _new_lines(self, subscription: Subscription) -> SQLiteLines:
+        session, socket = self._registration.id, self._registration.socket
+        address = None if socket is None else socket.address
+        return SQLiteLines(self._path, self._handle, subscription.queue, subscription.id, session, address)
 
     def _has_work(self) -> bool:
         return (
@@ -72,10 +105,13 @@ class SQLiteThread(SessionThread):
     def _next_work(self) -> float:
         if any(subscription.wants() for subscription in self._subscriptions.values()):
             return 0.0
+        if not all(self._subscriptions[queue].empty for queue in self.keyed):
+            return 0.0
+        next_work = min(self._poll_at, self._next_round())
         if self._next_due is None:
-            return self._poll_at
+            return next_work
         # Recomputed every half second, so a clock that jumps does no harm.
-        return min(self._poll_at, time.monotonic() + self._next_due - time.time())
+        return min(next_work, time.monotonic() + self._next_due - time.time())
 
     def _sleep(self, seconds: float) -> None:
         mine = self._registration.socket
@@ -120,6 +156,7 @@ class SQLiteThread(SessionThread):
         self._registered = True
         self._version = None
         self._poll_at = 0.0
+        self._update_lines()
         self._entered()
 
     def _turn(self) -> None:
@@ -148,6 +185,10 @@ class SQLiteThread(SessionThread):
     def _conclude(self, turn: Turn) -> None:
         """Applies a committed turn: keeps its subscriptions, delivers its events, and wakes other sessions."""
         self._subscriptions = turn.subscriptions
+        self._update_lines()
+        for name, report in turn.reports:
+            if name in self.keyed:
+                report(self.keyed[name])
         if turn.deliveries:
             self._post(self._session.arrived, turn.deliveries)
         for sockets, queue in turn.to_wake:
@@ -198,6 +239,11 @@ class SQLiteThread(SessionThread):
             if subscription.paused != (subscription.id in paused):
                 subscription.paused = not subscription.paused
                 self._post(self._session.paused, subscription.queue, subscription.paused)
+            if subscription.demand is not None:
+                subscription.empty = (
+                    subscription.empty and not subscription.prefetch
+                )  # a round finds what has changed
+                continue
             if subscription.prefetch and subscription.empty and ready(connection, subscription.id, OTHERS):
                 subscription.empty = False
             if subscription.prefetch and not subscription.urgent:
@@ -216,6 +262,13 @@ class SQLiteThread(SessionThread):
         commands = self._take_commands()
         self._handle.timeout = LAST_LOCK_TIMEOUT
         with suppress(Lost):
+            if self.keyed:  # the last rounds store the delays of retries
+                for subscription in self._subscriptions.values():
+                    subscription.prefetch = subscription.beyond = 0
+                self._turn()
+                for keyed in self.keyed.values():
+                    keyed.finish()
+                commands = self._take_commands()
             with self._handle.transaction() as connection:
                 turn = Turn(connection, self._registration, self._subscriptions.values())
                 results = turn.settle(commands)

@@ -6,21 +6,23 @@ back. So nothing is done row by row: lists are passed as JSON in both directions
 import copy
 import sqlite3
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from operator import methodcaller
 
 from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire.headers import KEY
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.session import Delivery
+from postroom.brokers.keyed import KeyedSubscription
+from postroom.brokers.session import Delivery, KeyDemand
 from postroom.brokers.tables.claims import LEASE, Lost, TableSubscription
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.commands import Command
 
 from . import replies, wake
-from .claims import OTHERS, URGENT, Places, claim, others_take, promote
+from .claims import OTHERS, URGENT, Places, claim, promote
 from .liveness import Registration
-from .schema import DELAYED, IN_HAND, NEXT_URGENT, READY, declare
+from .schema import DELAYED, IN_HAND, NEXT_URGENT, READY, RETURNED_STATE, declare
 
 _MINE = f"state = {IN_HAND} AND holder = ?"
 
@@ -37,10 +39,6 @@ class Subscription(TableSubscription, kw_only=True):
     """Whether the table ``subscriptions`` tells publishers to wake this session."""
     ordered: bool = False
     """Whether events with keys have been seen. Settling one of them may unblock another."""
-    limited: bool = False
-    """Whether only one session may consume the queue: the one that subscribed first."""
-    stands_by: bool = False
-    """Whether another session consumes this limited queue. This one checks again after any change."""
 
     def free(self) -> int:
         """Returns how many more events fit into the prefetch."""
@@ -48,8 +46,8 @@ class Subscription(TableSubscription, kw_only=True):
 
     def wants(self) -> bool:
         """Returns whether to claim from this queue now: it is not paused, and may have events that there is room
-        for."""
-        if self.paused:
+        for. The events of a queue with lines are never claimed in a turn."""
+        if self.paused or self.demand is not None:
             return False
         if self.held < self.prefetch:
             return self.urgent or not self.empty
@@ -64,7 +62,7 @@ class Subscription(TableSubscription, kw_only=True):
 
 class Turn:
     """Implements ``tables.commands.Turn`` as one transaction. It works on copies of the subscriptions, so that a
-    failed transaction changes nothing. Read ``deliveries`` and ``to_wake`` after the commit."""
+    failed transaction changes nothing. Read ``deliveries``, ``to_wake`` and ``reports`` after the commit."""
 
     def __init__(
         self, connection: sqlite3.Connection, registration: Registration, subscriptions: Iterable[Subscription]
@@ -80,6 +78,8 @@ class Turn:
         self.subscriptions = {each.queue: copy.copy(each) for each in subscriptions}
         self.deliveries: list[Delivery] = []
         self.to_wake: list[tuple[list[str], int]] = []
+        self.reports: list[tuple[str, Callable[[KeyedSubscription], None]]] = []
+        """What to tell the subscriptions to queues with lines, by queue."""
         self.next_due: float | None = None
 
     def settle(self, commands: Sequence[Command]) -> list[object]:
@@ -98,7 +98,7 @@ class Turn:
             )
         if self._back:
             self._connection.execute(
-                f"UPDATE events SET state = {READY}, holder = NULL"  # noqa: S608
+                f"UPDATE events SET state = {RETURNED_STATE}, holder = NULL"  # noqa: S608
                 f" WHERE seq IN (SELECT value FROM json_each(?)) AND {_MINE}",
                 (str(self._back), self._session),
             )
@@ -116,6 +116,7 @@ class Turn:
         for queue, numbers in seqs.items():
             self._back += numbers
             self.subscriptions[queue].let_go(numbers)
+            self.reports.append((queue, methodcaller("returned", numbers)))
             self.came_back([self.subscriptions[queue].id], urgent=min(numbers) < 0)
         return True
 
@@ -135,6 +136,13 @@ class Turn:
             seq,
         )
 
+    def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> bool:
+        update = f"UPDATE events SET headers = ?, returns = 0 WHERE seq = ? AND {_MINE}"  # noqa: S608
+        was_held = self._connection.execute(update, (encoded(headers), seq, self._session)).rowcount > 0
+        self.give_back({queue: [seq]})
+        self.reports.append((queue, methodcaller("retried", seq, delay)))
+        return was_held
+
     def bury(self, queue: str, seq: int, headers: Headers) -> bool:
         self._left(queue, [seq])
         return self._moved(
@@ -152,24 +160,24 @@ class Turn:
         self._replies.append((caller, identity, expires, reply))
         return True
 
-    def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> bool:
-        self.subscribed = True
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> bool:
         known = self.subscriptions.get(queue)
+        self.subscribed |= keys is None or known is None or not known.prefetch
         if prefetch == 0:
             if known is not None:
                 known.prefetch = known.beyond = 0
                 known.waiting = False
                 self._connection.execute(
-                    "DELETE FROM subscriptions WHERE queue = ? AND hold = ?", (known.id, self._session)
+                    "DELETE FROM subscriptions WHERE queue IN (?1, -?1) AND hold = ?2", (known.id, self._session)
                 )
             return True
         if known is None:
             known = self.subscriptions[queue] = Subscription(queue, id=declare(self._connection, queue))
+        known.demand = keys
         if known.prefetch == 0:
             known.paused = False  # if it is paused, the session's thread will find that and report it
             enter(self._connection, known, self._session)
         known.prefetch, known.beyond = prefetch, beyond
-        known.limited = limited
         return True
 
     # The steps after the commands, in the same transaction.
@@ -181,23 +189,16 @@ class Turn:
             self.came_back(promote(self._connection, now))
             self.next_due = standing(self._connection, self._session)[1]
         for subscription in self.subscriptions.values():
-            if subscription.wants() and not self._must_stand_by(subscription):
+            if subscription.wants():
                 self._claim(subscription)
-
-    def _must_stand_by(self, subscription: Subscription) -> bool:
-        """Returns whether the queue is limited, and another session subscribed to it earlier or still holds some of
-        its events. Records that in the subscription. Returns False while this session holds events of the queue."""
-        if not subscription.limited or subscription.held:
-            return False
-        subscription.stands_by = subscription.empty = others_take(self._connection, subscription.id, self._session)
-        subscription.urgent = subscription.urgent and not subscription.stands_by
-        return subscription.stands_by
 
     def write_state(self, renew: bool) -> None:
         """Stores whether publishers should wake this session, and calls ``find_waiting``. With ``renew``, also renews
         the session's lease."""
         for subscription in self.subscriptions.values():
-            waiting = subscription.empty and subscription.free() > 0 and not subscription.stands_by
+            # Only a round can tell whether a queue with lines has room.
+            has_room = subscription.empty and subscription.free() > 0
+            waiting = has_room if subscription.demand is None else subscription.prefetch > 0
             if waiting != subscription.waiting:
                 subscription.waiting = waiting
                 self._connection.execute(
@@ -264,7 +265,9 @@ class Turn:
     def _left(self, queue: str, seqs: list[int]) -> None:
         subscription = self.subscriptions[queue]
         subscription.let_go(seqs)
-        if subscription.ordered:
+        if subscription.demand is not None:
+            self.reports.append((queue, methodcaller("deleted", seqs)))
+        elif subscription.ordered:
             self.came_back([subscription.id], urgent=False)
 
     def came_back(self, queues: Collection[int], urgent: bool = True) -> None:
@@ -288,6 +291,10 @@ def standing(connection: sqlite3.Connection, session: int) -> tuple[bool, float 
 def enter(connection: sqlite3.Connection, subscription: Subscription, session: int) -> None:
     """Stores a session's subscription, and resets its flags ``empty`` and ``waiting``. Call it in a transaction."""
     connection.execute("INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (subscription.id, session))
+    if subscription.demand is not None:
+        connection.execute(
+            "INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (-subscription.id, session)
+        )
     subscription.empty = subscription.waiting = False
 
 

@@ -17,7 +17,7 @@ from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Browsed, Figures
+from postroom.brokers.interface.inspection import Browsed, Figures, found_ready
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 
@@ -206,6 +206,8 @@ class TableBroker(Broker):
         """Returns an event with its state. If several events have the id, prefers one that is not dead."""
         for row in self._rows(self.statements.find, queue, event_id):
             state, due, *columns = row[:6]
+            if state == EventState.READY:
+                return found_ready(message(*columns), time.time())
             return Browsed(EventState(state), message(*columns), max(0.0, due or 0.0))
         return None
 

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.brokers.session import KeyDemand
 from postroom.errors import BrokerError
 
 LEASE: Final = 30.0
@@ -40,6 +41,8 @@ class TableSubscription(Struct, eq=False):
     """How many slots were free while both urgent and other events may have been ready. See ``policy.urgent``."""
     limit: int = FIRST_CLAIM_SIZE
     """The maximum number of events in the next claim."""
+    demand: KeyDemand | None = None
+    """Set if the queue's events wait in lines. Then the session takes them only in the rounds of ``keyed``."""
 
     def claimed(self, events: int, size: int, urgent: bool) -> None:
         """Counts the events of a claim as held, and adapts the next claim's limit to their ``size`` in bytes."""

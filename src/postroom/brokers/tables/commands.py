@@ -12,6 +12,7 @@ from msgspec import Struct
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.session import KeyDemand
 
 from .sleeper import Sleeper
 
@@ -34,6 +35,9 @@ class Turn(Protocol):
     def replace(self, queue: str, tag: int, headers: Headers, delay: float) -> object:
         """Replaces an event by a copy with these headers, due in ``delay`` seconds."""
 
+    def retry_in_place(self, queue: str, tag: int, headers: Headers, delay: float) -> object:
+        """Changes an event's headers, and returns it to the front of its line, which waits for ``delay`` seconds."""
+
     def bury(self, queue: str, tag: int, headers: Headers) -> object:
         """Moves an event to the dead letters, with these headers."""
 
@@ -43,7 +47,7 @@ class Turn(Protocol):
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> object:
         """Stores a reply for the caller of a request until ``expires``, in seconds since the epoch."""
 
-    def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> object:
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> object:
         """Starts or changes the subscription to a queue, with the arguments of ``Session.subscribe``. A ``prefetch``
         of 0 ends it."""
 

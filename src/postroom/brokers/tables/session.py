@@ -6,11 +6,13 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.publishing import Refused
-from postroom.brokers.session import Delivery, Listener, Session
+from postroom.brokers.keyed import KeyedSubscription
+from postroom.brokers.session import Delivery, KeyDemand, Listener, Session
 
 from .broker import TableBroker
 from .commands import Command, CommandQueue, Turn
@@ -23,6 +25,7 @@ class DatabaseThread(Protocol):
     """The part of ``SessionThread`` that the loop uses."""
 
     commands: CommandQueue
+    keyed: dict[str, KeyedSubscription]
 
     def start(self) -> asyncio.Future[None]: ...
     def stop(self) -> asyncio.Future[None]: ...
@@ -49,7 +52,7 @@ class TableSession(Session):
         self._in_hand: dict[int, Delivery] = {}
         self._counts: defaultdict[str, int] = defaultdict(int)
         self._prefetch: dict[str, int] = {}
-        self._kinds: dict[str, tuple[bool, bool, int]] = {}  # each subscription's ordered, limited and beyond
+        self._options: dict[str, tuple[KeyDemand | None, int]] = {}  # each subscription's keys and beyond
         self._generation = 0  # incremented whenever the held deliveries are lost
         self._exclusive_until = 0.0
         self._closed = False
@@ -57,17 +60,14 @@ class TableSession(Session):
     async def open(self) -> None:
         await asyncio.shield(self._thread.start())
 
-    def subscribe(
-        self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0
-    ) -> None:
+    def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         self._prefetch[queue] = prefetch
-        self._kinds[queue] = ordered, limited, beyond
-        command = Command(lambda turn: turn.subscribe(queue, prefetch, ordered, limited, beyond))
-        self._thread.commands.put(command, urgent=True)
+        self._options[queue] = keys, beyond
+        self._thread.commands.put(Command(lambda turn: turn.subscribe(queue, prefetch, keys, beyond)), urgent=True)
 
     def unsubscribe(self, queue: str) -> None:
         if self._prefetch.pop(queue, None) is not None:
-            self._thread.commands.put(Command(lambda turn: turn.subscribe(queue, 0, False, False, 0)), urgent=True)
+            self._thread.commands.put(Command(lambda turn: turn.subscribe(queue, 0, None, 0)), urgent=True)
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         tags = self._let_go(deliveries)
@@ -76,7 +76,11 @@ class TableSession(Session):
             self._thread.commands.put(Command(lambda turn: turn.acknowledge(tags), self._generation), urgent)
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
-        return await self._move(delivery, lambda turn: turn.replace(delivery.queue, delivery.tag, headers, delay))
+        queue, tag = delivery.queue, delivery.tag
+        keys, _ = self._options.get(queue, (None, 0))
+        if keys is not None and keys.rules.retries_in_place(headers):
+            return await self._move(delivery, lambda turn: turn.retry_in_place(queue, tag, headers, delay))
+        return await self._move(delivery, lambda turn: turn.replace(queue, tag, headers, delay))
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         return await self._move(delivery, lambda turn: turn.bury(delivery.queue, delivery.tag, headers))
@@ -123,11 +127,17 @@ class TableSession(Session):
     def exclusive_until(self) -> float:
         return self._exclusive_until
 
+    def key_backlog(self, queue: str) -> KeyBacklog | None:
+        keyed = self._thread.keyed.get(queue)
+        return None if keyed is None else keyed.backlog
+
     async def owed(self, queue: str) -> int:
         """Returns 1 if any event is ready that this session may claim, and otherwise 0, as also while the prefetch is
         reached or the thread is backing off."""
         if self._thread.troubled or self._counts[queue] >= self._prefetch.get(queue, 0):
             return 0
+        if (keyed := self._thread.keyed.get(queue)) is not None:
+            return int(keyed.is_owed)
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
 
     async def shared(self, queue: str) -> bool:
@@ -137,7 +147,7 @@ class TableSession(Session):
     def resubscribe(self, queue: str) -> None:
         """Repeats the subscription, which makes the thread check the queue again."""
         if queue in self._prefetch:
-            self.subscribe(queue, self._prefetch[queue], *self._kinds[queue])
+            self.subscribe(queue, self._prefetch[queue], *self._options[queue])
 
     async def close(self) -> None:
         self._closed = True

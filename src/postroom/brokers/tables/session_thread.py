@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -9,8 +10,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
 
+from postroom.brokers.keyed import KeyedSubscription, LineStore
 from postroom.errors import BrokerError
 
+from .claims import TableSubscription
 from .commands import Command, CommandQueue
 from .session import TableSession
 from .trouble import Trouble
@@ -27,6 +30,8 @@ class SessionThread(ABC):
 
     def __init__(self, kind: str, database: str, loop: asyncio.AbstractEventLoop, session: TableSession) -> None:
         self.commands = CommandQueue()
+        self.keyed: dict[str, KeyedSubscription] = {}
+        """The subscriptions to queues with lines, by queue. Only the thread changes them."""
         self._session = session
         self._kind = kind
         self._database = database
@@ -66,7 +71,8 @@ class SessionThread(ABC):
 
     @abstractmethod
     def takes(self, queue: str) -> list[str]:
-        """Returns the lanes of the queue from which this session claims. In SQLite a queue has one, with its name."""
+        """Returns the lanes of a queue without lines from which this session claims. In SQLite a queue has one, with
+        its name."""
 
     # All below runs in the thread. First, the methods that each broker implements.
 
@@ -105,6 +111,21 @@ class SessionThread(ABC):
             self._post(self._session.tell, lambda listener: listener.regained())
         self._post(_answer, self._started, None)
 
+    def _update_keyed(self, subscription: TableSubscription, new_store: Callable[[], LineStore]) -> None:
+        """Creates or changes the entry of ``keyed`` for a subscription, if its queue has lines."""
+        if subscription.demand is None:
+            return
+        keyed = self.keyed.get(subscription.queue)
+        if keyed is None:
+            keyed = KeyedSubscription(new_store(), subscription.prefetch, subscription.demand)
+            self.keyed = {**self.keyed, subscription.queue: keyed}
+        elif (keyed.prefetch, keyed.demand) != (subscription.prefetch, subscription.demand):
+            keyed.change(subscription.prefetch, subscription.demand)
+
+    def _next_round(self) -> float:
+        """Returns the monotonic time at which the next round of ``keyed`` is due."""
+        return min((keyed.due for keyed in self.keyed.values()), default=math.inf)
+
     def _take_commands(self) -> list[Command]:
         """Returns the commands to run, including those of an earlier turn that failed. Answers False to those whose
         deliveries are lost, and leaves them out."""
@@ -125,6 +146,7 @@ class SessionThread(ABC):
         """Reports that the session has lost its events and must register again, and drops the commands about them.
         For ``exclusive_until``, see ``Session``."""
         self._generation += 1
+        self.keyed = {}
         for command in self._taken:
             if command.generation is not None:
                 self._answer(command, False)

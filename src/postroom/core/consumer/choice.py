@@ -1,8 +1,10 @@
 """Selects the queues that a consumer serves."""
 
 import logging
+from collections.abc import Iterable
 from typing import Final, Literal
 
+from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, did_you_mean, job_is_on
 
@@ -50,3 +52,10 @@ def in_short(names: list[str]) -> str:
     """Joins the first few names, and appends how many were left out."""
     more = len(names) - MAX_NAMES
     return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def require_support(queues: Iterable[QueueDeclaration], broker: Broker) -> None:
+    """Raises DeclarationError if one of the queues has options that the broker cannot enforce."""
+    for queue in () if broker.keeps_lines else queues:
+        if queue.keys is not None and (problem := queue.keys.why_lines_are_needed()):
+            raise DeclarationError(f"queue {queue.name!r}: {problem}")

@@ -30,7 +30,7 @@ from . import cut_offs
 from .announcer import Announcer
 from .ask_broker_url import BrokerURL
 from .burial_hooks import BurialHooks
-from .choice import Choice, chosen, in_short
+from .choice import Choice, chosen, in_short, require_support
 from .deliveries import Deliveries
 from .executor_process import ExecutorProcess
 from .executors import Executors
@@ -165,6 +165,7 @@ class Consumer:
         self._first = first
         self._declared = declared
         self._served = chosen(declared, options.queues)
+        require_support(self._served, self._broker)
         own_name = f"consumer {in_short([queue.name for queue in self._served])} (pid {os.getpid()})"
 
         loop = asyncio.get_running_loop()
@@ -180,7 +181,13 @@ class Consumer:
         self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics, lambda: self._status.reports())
         self._status: Status = Status(
-            deliveries.queues, executors, self._watchdog, consumer_log, own_name, declared.project
+            deliveries.queues,
+            executors,
+            self._watchdog,
+            consumer_log,
+            own_name,
+            declared.project,
+            deliveries.session.key_backlog,
         )
 
     async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
@@ -257,15 +264,17 @@ class Consumer:
         if self._executors.has_other_broker(declared):
             raise SettingsError("the broker's URL or its secrets file has changed: restart the consumer")
         queues = chosen(declared, self._options.queues)
+        require_support(queues, self._broker)
         for queue in queues:
             before = self._deliveries.queues.get(queue.name)
             if before is None:
                 continue
             if before.declaration.ordered != queue.ordered:
                 raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: restart the consumer")
-            if (before.declaration.throttle is None) != (queue.throttle is None):
+            had_keys, had_limits = before.declaration.keys is not None, before.declaration.throttle is not None
+            if (had_keys, had_limits) != (queue.keys is not None, queue.throttle is not None):
                 raise DeclarationError(
-                    f"the queue {queue.name!r} has limits now, or has lost them: restart the consumer"
+                    f"the queue {queue.name!r} has keys or limits now, or has lost them: restart the consumer"
                 )
         self._declared = declared
         return queues

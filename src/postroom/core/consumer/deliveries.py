@@ -16,6 +16,7 @@ from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import JobDeclaration, QueueDeclaration
 from postroom.errors import BrokerError
 
+from .choice import require_support
 from .executors import Executors
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .key_order import KeyOrder
@@ -58,6 +59,7 @@ class Deliveries:
         self.yielded: set[QueueState] = set()  # left to other consumers, until this one has a thread for them
         self.connected = True
         self.turns = 0  # grows whenever events arrive, or an ordered one may run
+        self._broker = broker
         self._has_peers = broker.other_processes
         self._orphans = Orphans(broker, self.settlement, self.queues)
         self._reporter = OrphanReporter(broker, self.in_flight, self.queues, lambda: self.connected)
@@ -69,7 +71,9 @@ class Deliveries:
     # Prefetch: about one second of work
 
     def serve(self, declarations: list[QueueDeclaration]) -> None:
-        """Sets the queues that this consumer serves, and unsubscribes from all others."""
+        """Sets the queues that this consumer serves, and unsubscribes from all others. Raises
+        DeclarationError if the broker cannot enforce their options."""
+        require_support(declarations, self._broker)
         for declaration in declarations:
             if declaration.name not in self.queues:
                 self._add_queue(declaration)
@@ -82,7 +86,8 @@ class Deliveries:
 
     def _add_queue(self, declaration: QueueDeclaration) -> None:
         order = KeyOrder(self._turn, lambda: self.adapt(queue)) if declaration.ordered else None
-        queue = self.queues[declaration.name] = QueueState(declaration, order)
+        has_lines = self._broker.keeps_lines and declaration.keys is not None
+        queue = self.queues[declaration.name] = QueueState(declaration, order, has_lines)
 
     def subscribe(self, queue: QueueState, executors: int, slots: int) -> None:
         """Subscribes to the queue. ``executors`` is how many serve it, and ``slots`` how many of its events can run
@@ -110,27 +115,28 @@ class Deliveries:
         if not queue.executors or queue in self.yielded:
             return
         wanted, had = queue.wanted(), queue.prefetch
-        ordered = queue.order is not None
+        demand = queue.wanted_demand()
         needed = queue.slots + len(queue.orphans) + queue.with_old_code  # or a slot would stay idle
-        exact = ordered or (had or 0) < min(wanted, needed)
-        if had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had):
-            queue.prefetch = wanted
-            self.session.subscribe(
-                queue.name, wanted, ordered, queue.throttling is not None, beyond=queue.urgent_beyond
-            )
-            if queue.waiting and not queue.suspects.are_recent:  # each redelivery of an event counts against it
-                self.share(queue)
+        exact = (queue.order is not None and not queue.has_lines) or (had or 0) < min(wanted, needed)
+        is_worth_it = had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had)
+        if not is_worth_it and not (queue.has_lines and demand != queue.demand):
+            return
+        queue.prefetch, queue.demand = wanted, demand
+        self.session.subscribe(queue.name, wanted, demand, beyond=queue.urgent_beyond)
+        has_shrunk = not queue.has_lines or wanted <= (had or 0) // 2  # followers exceed the prefetch anyway
+        if queue.waiting and has_shrunk and not queue.suspects.are_recent:  # each redelivery counts against an event
+            self.share(queue)
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
         """Starts a task that returns the events beyond the prefetch to the broker and calls ``recall``, if the queue
         has other consumers. A sole consumer keeps its events, because returned events would be delivered after newer
-        ones."""
+        ones, unless they return to lines, where other tenants may be waiting."""
         if recall is not None or len(queue.waiting) > self._room(queue):
             self.settlement.tasks.start(self._share(queue, recall))
 
     async def _share(self, queue: QueueState, recall: Callable[[], None] | None) -> None:
         try:
-            shared = await self.session.shared(queue.name)
+            shared = queue.has_lines or await self.session.shared(queue.name)
         except BrokerError:  # the session repairs and logs its connection itself
             return
         if shared:
@@ -176,6 +182,12 @@ class Deliveries:
                 queue.arrived, queue.paused = True, False
             event = self.in_flight.arrived(delivery)
             if (
+                delivery.is_duplicate
+                and event.state is InFlightState.WAITING
+                and h.BURYING not in delivery.message.headers
+            ):
+                self.settlement.replaced(event)
+            elif (
                 queue.declaration.policy.records_starts
                 and event.state is InFlightState.WAITING
                 and (delivery.returns or h.STARTED in delivery.message.headers)
@@ -246,7 +258,7 @@ class Deliveries:
         elif (
             h.marked(headers)
             or queue.suspects.is_remembered(event)
-            or (keeps_place and often and h.HELD not in headers)
+            or (keeps_place and often and (queue.has_lines or h.HELD not in headers))
         ):
             queue.run_alone(event)
         elif often and not keeps_place:
@@ -297,7 +309,7 @@ class Deliveries:
     def _feed(self) -> None:
         fed, self._fed = self._fed, {}
         for queue in fed.values():
-            if queue.throttling is not None:
+            if queue.throttling is not None and not queue.has_lines:
                 for event, delay in queue.throttling.to_postpone(queue.waiting, queue.timing.mean, queue.slots):
                     queue.remove(event)
                     self.settlement.postpone(event, delay)

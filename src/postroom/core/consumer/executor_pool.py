@@ -552,9 +552,10 @@ class ExecutorPool:
 
     def _yield_if_full(self, queue: QueueState) -> None:
         """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
-        queue with keys stays while one of its events runs, because no other consumer could take over that key."""
+        queue with keys and no lines stays while one of its events runs, because no other consumer could take over
+        that key."""
         is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
-        if is_waiting and (queue.order is not None or queue.throttling is not None):
+        if is_waiting and queue.declaration.keys is not None and not queue.has_lines:
             is_waiting = not self._dispatcher.held(queue)
         now = time.monotonic()
         if not is_waiting and queue not in self._deliveries.yielded:

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.policy.unique import UniqueKey
+from postroom.base.policy.key_rules import UniqueKey
 from postroom.base.policy.verdict import Ack, Reschedule, Verdict
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress

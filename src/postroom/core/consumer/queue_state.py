@@ -11,6 +11,7 @@ from postroom.base.policy import prefetch
 from postroom.base.policy.failures import Failures, Origin
 from postroom.base.policy.report import Bottleneck
 from postroom.base.wire import headers as h
+from postroom.brokers.session import KeyDemand
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 
@@ -38,8 +39,10 @@ class QueueState:
     broker outage until the first new event, and ``outlasts`` if events run longer than the broker allows.
     """
 
-    def __init__(self, declaration: QueueDeclaration, order: KeyOrder | None = None) -> None:
+    def __init__(self, declaration: QueueDeclaration, order: KeyOrder | None = None, has_lines: bool = False) -> None:
         self.declaration = declaration
+        self.has_lines = has_lines  # the broker decides which events may start
+        self.demand: KeyDemand | None = None  # of the subscription
         self.name = declaration.name
         self.waiting = WaitingEvents()
         self.suspects = Suspects()
@@ -99,8 +102,15 @@ class QueueState:
 
     def is_exclusive(self, event: InFlightEvent) -> bool:
         """Returns whether ``order_by`` or ``limit`` forbids other consumers to run the event's key while it runs."""
-        limited = self.throttling is not None and bool(self.throttling.throttle.at_once)
-        return limited or self.order_of(event) is not None
+        rules = self.declaration.keys
+        if rules is None or not rules.is_exclusive:
+            return False
+        return self.order_of(event) is not None or rules.throttle is not None or bool(rules.unique)
+
+    def retries_in_lines(self, event: InFlightEvent) -> bool:
+        """Returns whether the broker keeps the event first in its line while it awaits a retry."""
+        rules = self.declaration.keys
+        return self.has_lines and rules is not None and rules.retries_in_place(event.delivery.message.headers)
 
     # The events that wait
 
@@ -152,11 +162,13 @@ class QueueState:
             self.order.clear()
 
     def excess(self, most: int) -> list[InFlightEvent]:
-        """Removes and returns the waiting events beyond the first ``most``. A queue with an order or limits returns
-        none: no other consumer may run their keys, or all later events of a key would have to be returned too."""
-        if self.order is not None or self.throttling is not None or len(self.waiting) <= most:
+        """Removes and returns the waiting events beyond the first ``most``, with the later events of their ordered
+        keys. Without lines, a queue with keys returns none, because no other consumer may run them."""
+        if len(self.waiting) <= most or (self.declaration.keys is not None and not self.has_lines):
             return []
-        return self.waiting.take_beyond(most)
+        events = self.waiting.take_beyond(most)
+        leaders = set(events)
+        return events if self.order is None else self.order.withdraw(events, leaders.__contains__)
 
     # Prefetch
 
@@ -184,6 +196,19 @@ class QueueState:
         slots = self.slots * (self.declaration.batch_size if self.is_batch else 1)
         return slots if (self.prefetch or 0) > slots else 0
 
+    def wanted_demand(self) -> KeyDemand | None:
+        """Returns how to take the queue's events from the broker, or None if it has no keys."""
+        declared = self.declaration
+        if declared.keys is None:
+            return None
+        if self.suspects.are_recent:
+            return KeyDemand(declared.keys, self.slots)
+        if declared.prefetch is not None:
+            return KeyDemand(declared.keys, self.slots, declared.prefetch, is_strict=True)
+        followers = prefetch.followers(self.timing.mean)
+        known = 0 if self.demand is None else self.demand.followers
+        return KeyDemand(declared.keys, self.slots, known if known // 2 < followers < 2 * known else followers)
+
     def wanted(self) -> int:
         """Returns the prefetch to request from the broker."""
         declared, slots = self.declaration, self.slots
@@ -191,6 +216,10 @@ class QueueState:
         retrying = 0 if self.order is None else min(len(self.order.retrying), MAX_RETRYING)
         if declared.prefetch is not None:
             wanted = declared.prefetch + retrying
+        elif self.has_lines:
+            # What waits here is ahead of other tenants and priorities, and would use up a rate before it starts.
+            has_rate = declared.throttle is not None and declared.throttle.interval > 0
+            wanted = slots + len(self.orphans) + (0 if has_rate else 2 * prefetch.ahead(self.timing.mean, slots))
         elif self.throttling is not None:
             wanted = self.throttling.prefetch(slots)
         elif self.is_batch:

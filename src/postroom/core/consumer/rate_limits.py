@@ -1,6 +1,10 @@
-"""Enforces a queue's concurrency limit and rate limit. Celery's ``rate_limit`` is in ``task_rates``.
+"""Enforces a queue's limit and rate among the events that one consumer holds. Celery's ``rate_limit`` is in
+``task_rates``.
 
-The broker delivers all events of a key to one consumer, so the counts are local. Running events are read from the
+A broker with lines delivers only what may start, and followers, which wait here for their turn. RabbitMQ delivers all
+events of a key to one consumer, which postpones those that cannot start soon.
+
+Running events are read from the
 executors instead of being counted here, so a crash cannot leave a wrong count behind.
 """
 
@@ -11,20 +15,20 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from postroom.base.policy.key_rules import Throttle
+from postroom.base.policy.lines import START_TOLERANCE
 from postroom.base.policy.report import Limited
 from postroom.base.wire import headers as h
-from postroom.core.queues.queue import Throttle
 
 from .in_flight import InFlightEvent
 
-START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
 UNSTARTED_INTERVAL: Final = 0.005  # seconds between checks whether an executor has started an event
 MAX_SUSPECT_WAIT: Final = 1.0  # seconds that a suspect waits for the rate
 MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postponed
 MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
 MAX_PREFETCH: Final = 256
 CROWDED: Final = 200  # waiting events from which one key must leave room for others
-SHARE: Final = 64  # events of one key that stay when the queue is crowded
+MAX_SHARE: Final = 64  # events of one key that stay when the queue is crowded
 MAX_DELAY: Final = 3600.0  # seconds by which the rate limit postpones an event
 MAX_DELAY_CROWDED: Final = 300.0  # seconds by which an event is postponed to make room for other keys
 EARLY: Final = 0.7  # postpone by this part of the expected wait, because a late event leaves a slot idle
@@ -68,11 +72,11 @@ class RateLimits:
         at_once, interval = self.throttle.at_once, self.throttle.interval
         now = self._checked = time.monotonic()
         if interval:
-            for key in map(_key, unstarted):
+            for key in map(self._key, unstarted):
                 self._next[key] = max(self._next.get(key, 0.0), now + min(UNSTARTED_INTERVAL, interval))
-        busy = Counter(_key(event) for event in running)
+        busy = Counter(self._key(event) for event in running)
         for event in waiting:
-            key = _key(event)
+            key = self._key(event)
             if (at_once and busy[key] >= at_once) or self._next.get(key, 0.0) > now:
                 continue
             self.started(event)
@@ -81,7 +85,7 @@ class RateLimits:
 
     def started(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limit."""
-        now, key = time.monotonic(), _key(event)
+        now, key = time.monotonic(), self._key(event)
         if self.throttle.interval:
             if len(self._next) > MAX_KEYS:
                 self._next = {key: moment for key, moment in self._next.items() if moment > now}
@@ -91,16 +95,16 @@ class RateLimits:
         """Returns whether the limits let the suspect start beside the ``running`` events. A wait for the rate of
         ``MAX_SUSPECT_WAIT`` or more is ignored, because it would count as a crash if the consumer stopped while
         holding the suspect."""
-        at_once, key = self.throttle.at_once, _key(suspect)
+        at_once, key = self.throttle.at_once, self._key(suspect)
         if 0.0 < self._next.get(key, 0.0) - time.monotonic() < MAX_SUSPECT_WAIT:
             return False
-        return not at_once or sum(_key(other) == key for other in running) < at_once
+        return not at_once or sum(self._key(other) == key for other in running) < at_once
 
     def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
         """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
         ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""
         now = time.monotonic()
-        moments = [self._next.get(key, 0.0) for key in {_key(event) for event in waiting}]
+        moments = [self._next.get(key, 0.0) for key in {self._key(event) for event in waiting}]
         return min((max(0.0, moment - now) for moment in moments if moment > self._checked), default=None)
 
     def to_postpone(
@@ -115,23 +119,24 @@ class RateLimits:
         if not crowded and interval * len(waiting) < held:
             return []
         self._forget_returned(now)
-        of_key = Counter(map(_key, waiting))
+        of_key = Counter(map(self._key, waiting))
+        share = max(1, min(MAX_SHARE, CROWDED // (len(of_key) + 1)))  # so that a further key always finds room
         before: Counter[str] = Counter()
         chosen = []
         for event in waiting:
-            key = _key(event)
+            key = self._key(event)
             wait = max(0.0, self._next.get(key, 0.0) - now) + before[key] * interval
             if wait > held:
                 chosen.append((event, min(MAX_DELAY, wait)))
-            elif crowded and before[key] >= SHARE:
+            elif crowded and before[key] >= share:
                 work = self._time_for(
                     self._put_off_of[key] + of_key[key], len(self._put_off) + len(waiting), mean, slots
                 )
                 chosen.append((event, _until_needed(event, work)))
             before[key] += 1
         for event, wait in chosen:
-            heapq.heappush(self._put_off, (now + wait, _key(event)))
-            self._put_off_of[_key(event)] += 1
+            heapq.heappush(self._put_off, (now + wait, self._key(event)))
+            self._put_off_of[self._key(event)] += 1
         return chosen
 
     def _time_for(self, of_key: int, of_all: int, mean: float | None, slots: int) -> float:
@@ -156,7 +161,11 @@ class RateLimits:
 
     def by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
         """Counts the waiting and the postponed events of each key."""
-        return self._put_off_of + Counter(map(_key, waiting))
+        return self._put_off_of + Counter(map(self._key, waiting))
+
+    def _key(self, event: InFlightEvent) -> str:
+        """Returns the event's limit key. Events from foreign programs have none, and are counted together."""
+        return (h.key(event.delivery.message.headers, h.LIMIT_KEY) or "") if self.throttle.by_key else ""
 
     def _forget_returned(self, now: float) -> None:
         while self._put_off and self._put_off[0][0] <= now:
@@ -172,8 +181,3 @@ def _until_needed(event: InFlightEvent, work: float) -> float:
     # An event that keeps returning too early shows that other work occupies the slots.
     doubled = min(MAX_DOUBLINGS, max(0, h.number(event.delivery.message.headers, h.PUT_OFF) - DOUBLE_AFTER))
     return min(MAX_DELAY_CROWDED, random.uniform(0.0, EARLY * work) * float(2**doubled))
-
-
-def _key(event: InFlightEvent) -> str:
-    """Returns the event's limit key. Events from foreign programs have none, and are counted together."""
-    return h.key(event.delivery.message.headers, h.LIMIT_KEY) or ""

@@ -37,6 +37,8 @@ log = logging.getLogger("postroom")
 T = TypeVar("T")
 
 _HOST: Final = socket.gethostname()
+REPLACED: Final = "it was replaced by a later event with the same key"
+SKIPPED: Final = "it was skipped, because an earlier event with the same key had not finished"
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
@@ -319,7 +321,9 @@ class Settlement:
 
     def replaced(self, event: InFlightEvent) -> None:
         """Drops an event that ``unique_by`` has found to be a duplicate."""
-        reason = "another event with the same key waits"
+        rules = self._queues[event.delivery.queue].declaration.keys
+        uniqueness = None if rules is None else rules.uniqueness_of(event.delivery.message.headers)
+        reason = SKIPPED if uniqueness is not None and uniqueness.keep == "first" else REPLACED
         self._log.replaced(event.delivery, reason)
         self._drop_unstarted(event, reason)
 
@@ -409,7 +413,7 @@ class Settlement:
             self.tasks.start(self._record_ending(event, verdict))
         elif isinstance(verdict, Ack):
             self._acknowledge([event])
-        elif order is not None and isinstance(verdict, Reschedule):
+        elif order is not None and isinstance(verdict, Reschedule) and not self._retries_in_lines(event):
             # Store the attempts for the next consumer, if the broker can. That consumer gets its own 10 minutes.
             noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
             self.tasks.start(self._session.note(event.delivery, noted))
@@ -436,7 +440,7 @@ class Settlement:
                 self._postpone_burial(event, verdict, problem)
             return
         try:
-            replaced = await self._replaced(delivery, verdict)
+            replaced = await self._replaced(delivery, self._with_due_time(event, verdict))
         except Exception as error:
             log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
             reason = f"it could not be put back: {type(error).__name__}: {error}"
@@ -461,8 +465,20 @@ class Settlement:
             return
         self._in_flight.acknowledged([event.delivery])
         self._in_flight.forget(event)
-        if (order := self._order_of(event)) is not None:
-            order.left(event)
+        if (order := self._order_of(event)) is None:
+            return
+        if isinstance(verdict, Reschedule):  # its followers must wait for the retry, which any consumer may run
+            self.give_back(order.withdraw([], lambda leader: leader is event))
+        order.left(event)
+
+    def _with_due_time(self, event: InFlightEvent, verdict: Reschedule | Bury) -> Reschedule | Bury:
+        """Adds the time of a retry in place to the verdict's headers, which outlive the lines."""
+        if isinstance(verdict, Bury) or not self._retries_in_lines(event):
+            return verdict
+        return Reschedule(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
+
+    def _retries_in_lines(self, event: InFlightEvent) -> bool:
+        return self._queues[event.delivery.queue].retries_in_lines(event)
 
     async def _replaced(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
         if isinstance(verdict, Reschedule):
@@ -567,11 +583,13 @@ class Settlement:
 
     def limits(self, event: InFlightEvent) -> Limits:
         declared = self._queues[event.delivery.queue].declaration
-        in_place = self._order_of(event) is not None
+        in_place, in_lines = self._order_of(event) is not None, self._queues[event.delivery.queue].has_lines
         max_attempts, backoff = declared.max_attempts, declared.backoff
         if declared.jobs and (job := declared.jobs.get(h.name_of(event.delivery.message.headers))) is not None:
             max_attempts, backoff = job.max_attempts, job.backoff
-        return Limits(max_attempts, backoff, declared.max_crashes, in_place, declared.policy.handles_last_crash)
+        return Limits(
+            max_attempts, backoff, declared.max_crashes, in_place, declared.policy.handles_last_crash, in_lines
+        )
 
     def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         self._log.consumed([event.delivery for event in events], seconds)

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Final
 
@@ -14,6 +14,7 @@ from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import (
     MAX_RUNNING,
     ExecutorReport,
+    KeyBacklog,
     KeyShare,
     Occupant,
     Running,
@@ -52,7 +53,9 @@ class Status:
         log: Log,
         name: str,
         project: list[str],
+        key_backlog: Callable[[str], KeyBacklog | None],
     ) -> None:
+        self._key_backlog = key_backlog
         self.stopping = False
         self.release = ""
         self._project = project
@@ -120,6 +123,8 @@ class Status:
     def _has_room(self, queue: QueueState) -> bool:
         # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
         wanted = queue.prefetch
+        if wanted is not None and (backlog := self._key_backlog(queue.name)) is not None:
+            return backlog.waiting <= backlog.deferred and self._in_hand(queue) <= max(wanted // 2, queue.slots - 1)
         if wanted is None or self._in_hand(queue) > wanted // 2 or self._watchdog.waits(queue.name):
             return False
         return not self._is_stalled(queue) if queue.throttling is None else queue.throttling.put_off == 0
@@ -138,6 +143,9 @@ class Status:
         running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
         limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
+        backlog = self._key_backlog(queue.name)
+        if limited is not None and limited.most is not None and backlog is not None and backlog.busiest:
+            limited = structs.replace(limited, most=max(limited.most, backlog.busiest[0].waiting))
         if limited is not None and limited.at_once and limited.most is None:
             slots = min(slots, limited.at_once)
         return WorkerReport(
@@ -161,7 +169,7 @@ class Status:
             release=self.release,
             processes=processes,
             grace=self._executors.grace,
-            busiest=self._busiest(queue),
+            busiest=self._busiest(queue, backlog),
             disks=self._disks,
             payloads=self._payloads(queue, {its.event for its in running}),
             history=self._log.history_progress(),
@@ -170,6 +178,7 @@ class Status:
             orphans=len(queue.orphans),
             commonest_name=self._commonest_name(queue, running),
             bottleneck=self._bottleneck(queue, len(by_queue.get(queue.name, ()))),
+            keys=backlog,
         )
 
     def _bottleneck(self, queue: QueueState, running: int) -> str:
@@ -203,7 +212,9 @@ class Status:
         messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()
         return {each.id: each.body[:MAX_PAYLOAD].decode(errors="replace") for each in messages if each.id in ids}
 
-    def _busiest(self, queue: QueueState) -> KeyShare | None:
+    def _busiest(self, queue: QueueState, backlog: KeyBacklog | None) -> KeyShare | None:
+        if backlog is not None and backlog.busiest and backlog.busiest[0].key:
+            return KeyShare(backlog.busiest[0].key, backlog.busiest[0].waiting, backlog.waiting)
         if queue.throttling is not None:
             return busiest(queue.throttling.by_key(queue.waiting))
         return None if queue.order is None else busiest(queue.order.by_key())

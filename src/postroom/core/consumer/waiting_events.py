@@ -4,7 +4,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from postroom.base.policy.unique import unique_key
+from postroom.base.policy.key_rules import unique_key
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 
@@ -41,7 +41,7 @@ class WaitingEvents(deque[InFlightEvent]):
         """Adds an event of a queue with ``unique_by``. If a duplicate is waiting, keeps the newer of the two and
         returns the older, and otherwise returns None. The kept event takes the waiting one's position, or an earlier
         one if it is urgent."""
-        event.unique = unique_key(event.delivery.message)
+        event.unique = unique_key(event.delivery.message.headers)
         same = (place for place, other in enumerate(self) if other.unique == event.unique)
         place = None if event.unique is None else next(same, None)
         if place is None:

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from postroom.base.databases.connections import ConnectionPool, DatabaseKind
+from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.policy.verdict import FailedAttempt
@@ -28,7 +29,6 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
-from postroom.core.queues.queue import Throttle
 from postroom.core.runtime.extension import QueuePolicy
 
 SOFT_LIMIT = signal.SIGURG
@@ -41,7 +41,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 21
+PROTOCOL = 22
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -84,15 +84,22 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     backoff: float
     max_crashes: int
     max_bytes: int
-    ordered: bool = False
     schedule: Schedule | None = None
-    throttle: Throttle | None = None
+    keys: KeyRules | None = None
     companions: tuple[str, ...] = ()
     policy: QueuePolicy = QueuePolicy()
     search_by: tuple[str, ...] = ()
     keep_details: bool = False
     jobs: dict[str, JobDeclaration] | None = None
     is_job: bool = False
+
+    @property
+    def ordered(self) -> bool:
+        return self.keys is not None and self.keys.ordered
+
+    @property
+    def throttle(self) -> Throttle | None:
+        return None if self.keys is None else self.keys.throttle
 
     @property
     def runs_serially(self) -> bool:

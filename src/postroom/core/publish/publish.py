@@ -13,6 +13,7 @@ from postroom.base.wire.message import (
     Header,
     Headers,
     Message,
+    bounded_key,
     check_headers,
     check_id,
     id_for_job,
@@ -44,6 +45,7 @@ def queue_json_publish(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    priority: int | None = None,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
@@ -69,12 +71,13 @@ def queue_json_publish(
         payload: An object of the queue's type, or, if the queue is given by name, a mapping of its fields. Its type
             is checked at run time, and with a ``Queue`` also by mypy and pyright.
         processor: Accepted for Zulip's callers, and never called. Zulip calls it only when it has no broker.
-        delay: Seconds or a ``timedelta`` until the event is due, up to a year. Not for a queue with ``order_by`` or
-            ``unique_by``.
+        delay: Seconds or a ``timedelta`` until the event is due, up to a year. Not for a queue with ``order_by``.
         at: The time at which the event is due, with a time zone, instead of a delay.
         expires: Seconds or a ``timedelta`` after which the event is discarded instead of started or retried. A flow
             that has begun does not expire.
         urgent: The event overtakes the queue's waiting events that are not urgent. Not for a queue with ``order_by``.
+        priority: -2 to 2. Higher ones start first, but each fifth start goes to lower ones. The default is 0, and
+            ``urgent`` is 1. The others need a queue with a key, a limit or ``priorities=True``.
         timeout: Seconds or a ``timedelta`` that replace the worker's time limit for this event.
         hard_timeout: The run time after which the worker's process is killed, within a second unless Celery's tasks
             run there too. If ``timeout`` is not given, it is the same.
@@ -103,8 +106,8 @@ def queue_json_publish(
         raise TypeError(f"queue_json_publish takes its options by name, such as delay={processor!r:.80}")
     refuse_async("queue_json_publish", "aqueue_json_publish", connection)
     declared = registry.find_queue(queue)
-    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
-    message = message_of(declared, payload, event_id, its_headers)
+    all_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
+    message = message_of(declared, payload, event_id, all_headers)
     send_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, using, connection)
     return message.id
 
@@ -118,6 +121,7 @@ async def aqueue_json_publish(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    priority: int | None = None,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
@@ -133,8 +137,8 @@ async def aqueue_json_publish(
     that of a caller of ``async_to_sync``.
     """
     declared = registry.find_queue(queue)
-    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
-    message = message_of(declared, payload, event_id, its_headers)
+    all_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
+    message = message_of(declared, payload, event_id, all_headers)
     await asend_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, connection)
     return message.id
 
@@ -147,6 +151,7 @@ def queue_json_publish_many(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    priority: int | None = None,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     name: str | None = None,
@@ -166,7 +171,7 @@ def queue_json_publish_many(
     """
     refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
     declared = registry.find_queue(queue)
-    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
     seconds = delay_in_seconds(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
     send_messages(declared.name, messages, seconds, outbox, using, connection)
@@ -182,6 +187,7 @@ async def aqueue_json_publish_many(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    priority: int | None = None,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     name: str | None = None,
@@ -191,7 +197,7 @@ async def aqueue_json_publish_many(
 ) -> list[str]:
     """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
     declared = registry.find_queue(queue)
-    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
     seconds = delay_in_seconds(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
     await asend_messages(declared.name, messages, seconds, outbox, connection)
@@ -206,13 +212,15 @@ def new_message(
     payload: Any,
     event_id: str,
     *,
-    urgent: bool = False,
+    priority: int = 0,
     name: str | None = None,
     headers: Headers | None = None,
 ) -> Message:
     """Returns the message that ``queue_json_publish`` would send with these options, and raises as that does.
-    ``headers`` are not validated, so they may be Postroom's own."""
-    own = headers_of(queue, None, urgent=urgent, event_name=name)
+    ``headers`` are not validated, so they may be Postroom's own. A priority that the queue lacks becomes the
+    nearest that it has."""
+    nearest = next(level for level in (priority, int(priority > 0), 0) if _takes_priority(queue, level))
+    own = headers_of(queue, None, event_name=name, priority=nearest)
     return message_of(queue, payload, event_id, headers | own if headers else own)
 
 
@@ -261,14 +269,24 @@ def _with_parent(queue: Queue[Any], event_id: str | None, headers: Headers) -> H
 
 
 def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
-    """Adds the event's key to the headers if the queue has an order or limits, and returns them."""
-    # The key is read from the decoded body, so that it matches the payload that the worker will see.
+    """Adds the event's keys to the headers if the queue has any, and returns them."""
+    if not queue.has_keys:
+        return headers
+    # The keys are read from the decoded body, so that they match the payload that the worker will see.
+    payload = queue.codec.decode(body) if queue.keys else None
     if queue.order is not None:
-        headers[h.KEY] = queue.order.key(queue.codec.decode(body))
-    elif queue.throttle is not None:
-        headers[h.LIMIT_KEY] = "" if queue.counted_by is None else queue.counted_by.key(queue.codec.decode(body))
-        if queue.unique and queue.counted_by is not None:
-            headers[h.UNIQUE_BY] = queue.counted_by.name
+        headers[h.KEY] = queue.order.key(payload)
+    if queue.throttle is not None:
+        headers[h.LIMIT_KEY] = "" if queue.counted_by is None else queue.counted_by.key(payload)
+    if queue.fair_by is not None:
+        headers[h.FAIR_KEY] = queue.fair_by.key(payload)
+    if queue.unique_by is None:
+        return headers
+    if queue.unique_by is queue.counted_by:
+        headers[h.UNIQUE_BY] = queue.unique_by.name
+    else:  # with ``UNIQUE_BY``, release 0.4 would keep one event of each limit key
+        key = f"{queue.job} {queue.unique_by.name}={queue.unique_by.key(payload)}"
+        headers[h.UNIQUE_KEY] = bounded_key(key.lstrip())
     return headers
 
 
@@ -280,19 +298,15 @@ def headers_of(
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     event_name: str | None = None,
+    priority: int | None = None,
 ) -> Headers:
     """Returns a new event's headers: the publisher's own, and its version, deadline, urgency, time limits and name.
     Raises PostroomError."""
     fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
     if queue.marks_calls:
         fresh[h.CALL] = True
-    if urgent:
-        if queue.order is not None:
-            raise PostroomError(
-                f"queue {queue.name!r} has order_by, and an urgent event would overtake earlier ones of its key: "
-                "publish it without urgent=True, or to another queue"
-            )
-        fresh[h.URGENT] = True
+    if urgent or priority is not None:
+        fresh |= _priority(queue, urgent, priority)
     if expires is not None:
         fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
     if timeout is not None or hard_timeout is not None:
@@ -313,6 +327,31 @@ def headers_of(
         fresh[name] = value
     check_headers(queue.name, fresh)
     return fresh
+
+
+def _takes_priority(queue: Queue[Any], priority: int) -> bool:
+    """Returns whether the queue's events may have this priority."""
+    if queue.order is not None:
+        return priority == 0
+    return priority in (0, 1) or queue.has_keys or queue.priorities
+
+
+def _priority(queue: Queue[Any], urgent: bool, priority: int | None) -> Headers:
+    if priority is None:
+        priority = int(urgent)
+    elif type(priority) is not int or abs(priority) > h.MAX_PRIORITY:
+        raise PostroomError(f"priority {priority!r:.80} for queue {queue.name!r}: give a whole number from -2 to 2")
+    elif urgent and priority != 1:
+        raise PostroomError(f"queue {queue.name!r}: urgent=True means priority=1; give only one of the two")
+    if not _takes_priority(queue, priority):
+        raise PostroomError(
+            f"queue {queue.name!r} has only the priorities 0 and 1: declare it with priorities=True"
+            if queue.order is None
+            else f"queue {queue.name!r} has order_by, and an urgent event would overtake earlier ones of its key: "
+            "publish it without urgent=True and priority=, or to another queue"
+        )
+    headers: Headers = {h.URGENT: True} if priority > 0 else {}
+    return headers if priority in (0, 1) else headers | {h.PRIORITY: priority}
 
 
 def _name(queue: Queue[Any], name: str | None) -> str:
@@ -365,11 +404,6 @@ def delay_in_seconds(queue: Queue[Any], delay: float | timedelta, at: datetime |
         raise PostroomError(
             f"queue {queue.name!r} has order_by, and a delayed event has no place in an order: "
             "publish it when it is due"
-        )
-    if seconds and queue.unique:
-        raise PostroomError(
-            f"queue {queue.name!r} has unique_by, which compares events that wait for a worker, and a delayed event "
-            'does not wait for one yet: to run less often, give the queue a rate, such as rate="1/m"'
         )
     return seconds
 

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin
 
 from msgspec import Struct, structs
 
+from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, schedule_of
 from postroom.base.system.annotations import signature, type_hint, without_metadata
@@ -89,6 +90,15 @@ class Assignment(Struct, frozen=True):
     def for_event(self, headers: Headers) -> "Assignment":
         """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""
         return self.jobs.get(h.name_of(headers), self) if self.jobs else self
+
+    @property
+    def key_rules(self) -> KeyRules | None:
+        """The queue's options for keys, limits and priorities, with those of its jobs. None if it has none."""
+        queue = self.queue
+        queues = {name: job.queue for name, job in self.jobs.items()} or {"": queue}
+        unique = {name: own.uniqueness for name, own in queues.items() if own.uniqueness is not None}
+        rules = KeyRules(queue.throttle, queue.order is not None, queue.fair_by is not None, queue.priorities, unique)
+        return None if rules == KeyRules() else rules
 
     @property
     def where(self) -> str:
@@ -195,10 +205,10 @@ class AssignQueue(_OtherOptions, frozen=True):
                 f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
                 "use a Worker, or a function"
             )
-        if queue.throttle is not None and kind.is_batch:
+        if (queue.has_keys or queue.priorities) and kind.is_batch:
             raise DeclarationError(
-                f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, "
-                "or a function"
+                f"queue {queue.name!r} has a limit, a rate, unique_by, fair_by or priorities, which are for single "
+                "events: use a Worker, or a function"
             )
         if queue.unique and self.once:
             raise DeclarationError(
@@ -349,9 +359,8 @@ def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
         return Queue(str(queue), wanted)
     if known.payload is Any:
         known.codec = Codec(wanted)
-        for key in (known.order, known.counted_by):
-            if key is not None:
-                key.check(wanted)
+        for key in known.keys:
+            key.check(wanted)
     elif wanted is not Any and without_metadata(wanted) != without_metadata(known.payload):
         raise DeclarationError(
             f"{target.__qualname__} consumes {wanted!r}, but queue {known.name!r} carries {known.payload!r}"

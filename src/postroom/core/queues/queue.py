@@ -3,6 +3,7 @@
 import copy
 import re
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -17,13 +18,12 @@ from typing import (
     overload,
 )
 
-from msgspec import Struct
-
+from postroom.base.policy.key_rules import Keep, Throttle, Uniqueness
 from postroom.base.schedules.schedule_times import UNIT_SECONDS
 from postroom.base.system.annotations import field_names
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
-from postroom.base.wire.message import MAX_BODY_BYTES, Message, bounded_key
+from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY, Message, bounded_key
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
@@ -33,21 +33,12 @@ P = TypeVar("P")
 
 
 MAX_SEARCH_FIELDS: Final = 10
+DEBOUNCE_MAX_FACTOR: Final = 10
+UNIQUENESS_OPTIONS: Final = ("unique_by", "keep", "debounce", "debounce_max")
 
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
 _RATE: Final = re.compile(r"(\d+)/(s|m|h|d)")
-
-
-class Throttle(Struct, frozen=True):
-    """A queue's limits across all machines. ``at_once`` is how many events may run at the same time, and ``interval``
-    is the seconds between two starts; 0 means no limit. With ``by_key``, the limits apply to each key separately.
-    With ``unique``, only one of a key's waiting events runs."""
-
-    at_once: int = 0
-    interval: float = 0.0
-    by_key: bool = False
-    unique: bool = False
 
 
 class QueueOptions(TypedDict, Generic[P], total=False):
@@ -64,6 +55,11 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     rate: str | None
     limit_by: str | Callable[[P], str | int] | None
     unique_by: str | Callable[[P], str | int] | None
+    keep: Keep
+    debounce: float | timedelta | None
+    debounce_max: float | timedelta | None
+    fair_by: str | Callable[[P], str | int] | None
+    priorities: bool
     search_by: str | Sequence[str]
     keep_details: bool
 
@@ -90,15 +86,21 @@ class Queue(Generic[P]):
             waits for newer code.
         upgrade: ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is
             decoded. It is required if ``version`` is above 1.
-        order_by: A key. Events with the same key run one at a time, in the order of their publishing. A failed event
-            is retried in place for up to 10 minutes, while the later ones wait. It cannot be combined with ``limit``,
-            ``rate`` or ``unique_by``.
+        order_by: A key. Events with the same key run one at a time, in the order of their publishing. The later ones
+            wait while a failed event is retried, for up to 10 minutes, or for as long as its ``Retry`` says. It
+            cannot be combined with ``unique_by``.
         limit: How many events may run at the same time, on all machines together.
         rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
-        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. Without it, a queue
-            with limits is served by one consumer at a time.
-        unique_by: A key. Of the waiting events with the same key, usually only the latest runs. A running event does
-            not count as waiting. The key also applies to ``rate``, and to ``limit``, which is then 1 by default.
+        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
+        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
+            be combined with ``limit_by``.
+        unique_by: A key. Of the waiting events with the same key, only one runs. Without ``limit_by``, the key also
+            applies to ``rate``, and to ``limit``, which is then 1 by default.
+        keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
+            new event is skipped while another waits, runs or awaits a retry.
+        debounce: With ``unique_by``, the seconds without a new event of its key after which an event runs.
+        debounce_max: The most seconds for which new events can postpone that. The default is 10 times ``debounce``.
+        priorities: The events may have any ``priority``. A queue with a key or a limit allows that anyway.
         search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the history, as in
             ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
         keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
@@ -128,6 +130,11 @@ class Queue(Generic[P]):
         rate: str | None = None,
         limit_by: str | Callable[[Any], str | int] | None = None,
         unique_by: str | Callable[[Any], str | int] | None = None,
+        keep: Keep = "latest",
+        debounce: float | timedelta | None = None,
+        debounce_max: float | timedelta | None = None,
+        fair_by: str | Callable[[Any], str | int] | None = None,
+        priorities: bool = False,
         search_by: str | Sequence[str] = (),
         keep_details: bool = False,
     ) -> None:
@@ -142,6 +149,11 @@ class Queue(Generic[P]):
         self.order: PayloadKey | None = None
         self.throttle: Throttle | None = None
         self.counted_by: PayloadKey | None = None
+        """The key to which the limits apply."""
+        self.fair_by: PayloadKey | None = None
+        self.unique_by: PayloadKey | None = None
+        self.uniqueness: Uniqueness | None = None
+        self.priorities = priorities
         self.search_by: tuple[str, ...] = ()
         self.keep_details = False
         self.is_shared = False
@@ -162,18 +174,9 @@ class Queue(Generic[P]):
             self.codec = Codec(payload)
             self._keep_history(search_by, keep_details)
             self.order = None if order_by is None else PayloadKey(name, "order_by", order_by, payload)
-            if unique_by is not None and limit_by is not None:
-                raise DeclarationError(
-                    f"queue {name!r}: the key of unique_by also applies to limit and rate: leave out limit_by"
-                )
-            option, by = ("limit_by", limit_by) if unique_by is None else ("unique_by", unique_by)
-            self.throttle = _throttle_of(name, limit, rate, by is not None, unique_by is not None)
-            self.counted_by = None if by is None else PayloadKey(name, option, by, payload)
-            if self.order is not None and self.throttle is not None:
-                raise DeclarationError(
-                    f"queue {name!r} has order_by, which runs every event of a key, one at a time: "
-                    "leave out limit, rate and unique_by"
-                )
+            self._set_uniqueness(unique_by, keep, debounce, debounce_max)
+            self._set_limits(limit, rate, limit_by)
+            self._set_turns(fair_by, has_limit_by=limit_by is not None)
             declared = current().registry.queues
             known = declared.get(name)
             if known is not None and known.place.conflicts_with(self.place):
@@ -216,9 +219,11 @@ class Queue(Generic[P]):
         if not _NAME.fullmatch(job):
             raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
         own: Queue[Any] = copy.copy(self)
-        vars(own).update(options, job=job, shared=self, codec=Codec(payload))
+        retries = {option: value for option, value in options.items() if option not in UNIQUENESS_OPTIONS}
+        vars(own).update(retries, job=job, shared=self, codec=Codec(payload))
         own._check()
-        for key in filter(None, (self.order, self.counted_by)):
+        own._set_uniqueness(**{option: options[option] for option in UNIQUENESS_OPTIONS if option in options})
+        for key in own.keys:
             key.check(payload)
         return own
 
@@ -280,15 +285,68 @@ class Queue(Generic[P]):
             raise DeclarationError(f"queue {self.name!r}: keep_details is {keep_details!r}; give True or False")
         self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
 
+    def _set_uniqueness(
+        self,
+        unique_by: str | Callable[[Any], str | int] | None = None,
+        keep: Keep = "latest",
+        debounce: float | timedelta | None = None,
+        debounce_max: float | timedelta | None = None,
+    ) -> None:
+        """Validates and sets ``unique_by`` and the options that go with it. Raises DeclarationError."""
+        name = self.job or self.name
+        if keep not in ("latest", "first"):
+            raise DeclarationError(f'queue {name!r}: keep is {keep!r}; give "latest" or "first"')
+        quiet, longest = _seconds(name, "debounce", debounce), _seconds(name, "debounce_max", debounce_max)
+        if longest and not 0 < quiet <= longest:
+            raise DeclarationError(
+                f"queue {name!r}: debounce_max limits debounce; give a debounce of at most {longest:g} s"
+            )
+        if unique_by is None:
+            if quiet or keep != "latest":
+                option = "debounce" if quiet else "keep"
+                raise DeclarationError(f"queue {name!r}: {option} compares the events of a key; give unique_by= too")
+            return
+        if self.order is not None:
+            raise DeclarationError(
+                f"queue {name!r} has order_by, which runs every event of a key, one at a time: leave out unique_by"
+            )
+        self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
+        self.uniqueness = Uniqueness(keep, quiet, longest or DEBOUNCE_MAX_FACTOR * quiet)
+
+    def _set_limits(
+        self, limit: int | None, rate: str | None, limit_by: str | Callable[[Any], str | int] | None
+    ) -> None:
+        """Validates and sets the limits, after ``unique_by``. Raises DeclarationError."""
+        is_by_unique_key = limit_by is None and self.unique_by is not None
+        by_key = limit_by is not None or is_by_unique_key
+        self.throttle = _throttle_of(self.name, limit, rate, by_key, is_by_unique_key)
+        self.counted_by = (
+            self.unique_by if limit_by is None else PayloadKey(self.name, "limit_by", limit_by, self.payload)
+        )
+
+    def _set_turns(self, fair_by: str | Callable[[Any], str | int] | None, has_limit_by: bool) -> None:
+        """Validates and sets ``fair_by`` and ``priorities``. Raises DeclarationError."""
+        expect(self.name, "priorities", self.priorities, bool, "True or False")
+        if fair_by is None:
+            return
+        if has_limit_by:
+            raise DeclarationError(f"queue {self.name!r}: the keys of limit_by take turns already; leave out fair_by")
+        self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.payload)
+
     @property
     def unique(self) -> bool:
         """Whether the queue has ``unique_by``."""
-        return self.throttle is not None and self.throttle.unique
+        return self.unique_by is not None
+
+    @property
+    def keys(self) -> "list[PayloadKey]":
+        """The keys that a publish reads from the payload."""
+        return [key for key in (self.order, self.counted_by, self.fair_by, self.unique_by) if key is not None]
 
     @property
     def has_keys(self) -> bool:
         """Whether the queue's events have keys, by which a broker may shard them."""
-        return self.order is not None or self.throttle is not None
+        return self.throttle is not None or self.order is not None or self.fair_by is not None or self.unique
 
     @property
     def payload(self) -> Any:
@@ -339,6 +397,16 @@ def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
         for path in {*paths} - {"."}:
             PayloadKey(queue, "search_by", path.partition(".")[0], payload)
     return tuple(paths)
+
+
+def _seconds(queue: str, option: str, value: object) -> float:
+    """Returns an option's seconds, or 0 for None. Raises DeclarationError."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if seconds is None:
+        return 0.0
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DELAY:
+        raise DeclarationError(f"queue {queue!r}: {option} is {value!r}; give seconds or a timedelta, such as 30")
+    return float(seconds)
 
 
 def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, unique: bool) -> Throttle | None:

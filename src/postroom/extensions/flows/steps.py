@@ -102,8 +102,8 @@ class Items(Struct):
         return payload.function if isinstance(payload, Call) else ""
 
     def events(self, attempt: Attempt) -> list[Outgoing]:
-        """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
-        is_urgent = h.urgent(attempt.messages[0].headers)
+        """Returns the items' events, which inherit the flow's headers, priority and tenant. Raises WrongPayload."""
+        own_headers = attempt.messages[0].headers
         events = []
         for item, payload in enumerate(self.payloads, 1):
             headers = attempt.events[0].headers
@@ -113,8 +113,10 @@ class Items(Struct):
                 if not job.is_flow:
                     headers = headers | self._job_headers(payload.once)
                 queue, payload = job.queue, job.payload_of(tuple(payload.args), payload.kwargs)
-            urgent = is_urgent and queue.order is None
-            events.append((queue.name, new_message(queue, payload, "unpublished", urgent=urgent, headers=headers)))
+            message = new_message(queue, payload, "unpublished", priority=h.priority(own_headers), headers=headers)
+            if job is None and h.FAIR_KEY in own_headers:
+                message.headers[h.FAIR_KEY] = own_headers[h.FAIR_KEY]
+            events.append((queue.name, message))
         return events
 
     def _job_headers(self, once: bool) -> Headers:

@@ -240,7 +240,7 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
         raise WrongPayload(f"this is not JSON: {error}") from error
     own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
     name = h.name_of(letter.headers) or None
-    event = queue_json_publish(queue, data, urgent=h.urgent(letter.headers), name=name, headers=own, outbox=False)
+    event = queue_json_publish(queue, data, priority=h.priority(letter.headers), name=name, headers=own, outbox=False)
     drop_dead_letters(broker, [queue], with_id(letter.id))
     return event
 

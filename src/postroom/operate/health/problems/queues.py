@@ -92,7 +92,7 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     if broker.shows_events:  # elsewhere, looking at events counts as delivering them
         sample = broker.peek(state.queue, KEY_SAMPLE)
         names = [busiest(Counter(h.name_of(each.headers) for each in sample))] if sample else names
-        keys = [report.busiest for report in reports if report.busiest and report.limited]  # with postponed events
+        keys = [report.busiest for report in reports if report.busiest and (report.limited or report.keys)]
         keys += filter(None, _busiest(sample, fields))
     found = causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
     because, private = [], ""

@@ -1,0 +1,217 @@
+"""The rows in which a queue's lines are stored, and a cache that tracks which of them have changed.
+
+The rows are derived from the queue's events. A change of their format raises ``FORMAT``, and they are built again.
+"""
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from enum import StrEnum
+from typing import Final, Protocol, TypeVar
+
+from msgspec import DecodeError, Struct, field, msgpack
+
+from .key_rules import QUEUE, Keep, KeyRules, LinePath, UniqueKey
+
+FORMAT: Final = 1
+PAGE_SIZE: Final = 64
+"""The number of entries in one row of a long line."""
+MAX_CACHED: Final = 20_000
+
+HEAD: Final = ""
+"""The key of the row with the ``Head``. Every change replaces it, so its version is that of all rows."""
+
+T = TypeVar("T")
+
+Entry = int | str
+"""The number of an event, or the name of a line."""
+
+
+class Fifo(Struct, array_like=True):
+    """Waiting entries: ``front``, then the pages from ``first_page`` up to ``next_page``, then ``back``."""
+
+    front: list[Entry] = []
+    first_page: int = 0
+    next_page: int = 0
+    back: list[Entry] = []
+
+    def __bool__(self) -> bool:
+        return bool(self.front or self.back or self.first_page < self.next_page)
+
+
+class Deferral(StrEnum):
+    """Why a line is closed, apart from its limit and its rate."""
+
+    RETRY = "retry"
+    DEBOUNCE = "debounce"
+
+
+class Kept(Struct, array_like=True):
+    """The event with which new events of a unique key are compared. ``since`` is when the debounce began."""
+
+    number: int
+    key: UniqueKey
+    published: float
+    since: float
+    keep: Keep
+
+
+class Line(Struct, array_like=True):
+    """The waiting and the running events of the queue, a tenant or a key."""
+
+    parent: str = QUEUE
+    waiting: dict[int, Fifo] = {}
+    """By priority."""
+    offered: set[int] = set()
+    """The priorities at which this line waits in its parent."""
+    count: int = 0
+    """How many events wait in this line and in those below it."""
+    running: dict[int, int] = {}
+    """How many of its events each session holds."""
+    next_start: float = 0.0
+    """The time at which the rate allows the next start."""
+    deferral: Deferral | None = None
+    deferred_until: float = 0.0
+    kept: Kept | None = None
+
+    @property
+    def closed_until(self) -> float:
+        return max(self.next_start, self.deferred_until)
+
+
+class KeyState(Struct, array_like=True):
+    """A copy of what the reports say about a line."""
+
+    count: int
+    running: int
+    next_start: float
+    deferral: Deferral | None
+    deferred_until: float
+
+
+class Head(Struct, array_like=True):
+    """The queue's own line, and what concerns all lines."""
+
+    format: int
+    rules: KeyRules
+    root: Line = field(default_factory=Line)
+    saved_at: float = 0.0
+    next_timer: float = math.inf
+    """No other row has an earlier timer."""
+    starts: int = 0
+    holders: set[int] = set()
+    """The sessions that hold events."""
+    idle: set[int] = set()
+    """The sessions that have a free slot."""
+    duplicates: int = 0
+    deferred: int = 0
+    """How many lines have a ``deferral``."""
+    behind_retries: int = 0
+    """How many events wait in lines that await a retry."""
+    inherited: set[int] = set()
+    """The events that were held when the lines were built, and so must not be filed."""
+    returns: dict[int, int] = {}
+    """How often each waiting event was delivered in vain, if at all."""
+    busiest: dict[str, KeyState] = {}
+
+
+class Held(Struct, array_like=True, frozen=True):
+    """Where an event came from that a session holds."""
+
+    path: LinePath
+    priority: int
+    returns: int
+
+
+Hand = dict[int, Held]
+"""The events that one session holds, by number."""
+
+
+class Row(Struct, frozen=True):
+    """A change of one row. A ``state`` of None deletes it. ``timer`` is when the line must be looked at again."""
+
+    key: str
+    state: bytes | None
+    timer: float | None = None
+    is_new: bool = False
+
+
+class RowSource(Protocol):
+    """The storage of one queue's rows and events."""
+
+    def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
+        """Returns the states of those of these rows that exist."""
+
+    def timers(self, since: float, most: int) -> list[tuple[str, float]]:
+        """Returns the keys and timers of the rows with the earliest timers from ``since`` on, in order."""
+
+    def existing(self, numbers: Collection[int]) -> set[int]:
+        """Returns those of these events that have not been deleted."""
+
+
+def decode_head(state: bytes | None) -> Head | None:
+    """Returns the stored head, or None if there is none that this release can read."""
+    try:
+        head = msgpack.decode(state or b"", type=Head)
+    except DecodeError:
+        return None
+    return head if head.format == FORMAT else None
+
+
+class RowCache:
+    """Loads rows when they are needed. Every row that ``get`` has returned may have been changed in place. With
+    ``is_empty``, the source is not asked until the first changes have been saved."""
+
+    def __init__(self, source: RowSource, is_empty: bool) -> None:
+        self.is_empty = is_empty
+        self.used: dict[str, object] = {}
+        """The rows that ``get`` has returned since the last save."""
+        self._source = source
+        self._stored: dict[str, tuple[bytes | None, float | None]] = {}
+        self._decoded: dict[str, object] = {}
+
+    def load(self, keys: Iterable[str]) -> None:
+        """Reads the rows that are not cached yet, all at once."""
+        missing = {key for key in keys if key not in self._stored}
+        states = self._source.read(missing) if missing and not self.is_empty else {}
+        for key in missing:
+            self._stored[key] = states.get(key), math.nan
+
+    def has(self, key: str) -> bool:
+        """Returns whether the row has been read."""
+        return key in self._stored
+
+    def create(self, key: str, value: object) -> None:
+        """Sets the value of a row that is known not to exist, or to have been emptied."""
+        self._stored.setdefault(key, (None, None))
+        self._decoded[key] = self.used[key] = value
+
+    def get(self, key: str, decoder: "msgpack.Decoder[T]", empty: bytes) -> T:
+        """Returns a row's value. A row that does not exist has the state ``empty``."""
+        if key not in self._decoded:
+            self.load([key])
+            self._decoded[key] = decoder.decode(self._stored[key][0] or empty)
+        value = self.used[key] = self._decoded[key]
+        return value  # type: ignore[return-value]
+
+    def save(self, key: str, value: object, timer: float | None = None) -> Row | None:
+        """Returns the change that stores the value, or None if it is stored already. None deletes the row."""
+        state = None if value is None else msgpack.encode(value)
+        stored_state, stored_timer = self._stored[key]
+        self._stored[key] = state, timer
+        if state is None:
+            del self._decoded[key]
+        if state == stored_state and (state is None or timer == stored_timer or not isinstance(value, Line)):
+            return None
+        return Row(key, state, timer, is_new=stored_state is None)
+
+    def saved(self) -> None:
+        """Ends a round of changes."""
+        self.used.clear()
+        self.is_empty = False
+
+    def trim(self) -> None:
+        """Forgets all rows if there are too many. Call it before a round of changes."""
+        if len(self._stored) > MAX_CACHED:
+            self.used.clear()
+            self._stored.clear()
+            self._decoded.clear()

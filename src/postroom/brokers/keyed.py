@@ -1,0 +1,372 @@
+"""A session's subscription to a queue whose events wait in lines (``base/policy/lines.py``).
+
+Publishers only insert events. Any session files new events into the lines, releases those that it has settled, and
+takes further ones, all in one atomic *round*. The lines are derived from the events, so they are built again whenever
+they cannot be trusted.
+
+A *foreign* session consumes the queue without the lines: one of release 0.4, or one whose code has no keys for this
+queue. It has the right of way, and the lines are built again when it has left.
+"""
+
+import math
+import random
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.policy.key_backlog import backlog_of
+from postroom.base.policy.line_rows import Row, decode_head
+from postroom.base.policy.lines import DUPLICATES, Arrival, Claimed, Lines, Taken
+from postroom.base.policy.report import KeyBacklog
+
+from .session import Delivery, KeyDemand
+
+FILING_BATCH_SIZE: Final = 2000
+MAX_FILING_WAIT: Final = 1.0
+"""Seconds for which a queue with ``unique_by`` starts nothing while a burst is filed, which may have duplicates."""
+MAX_DELAY: Final = 0.05
+"""Seconds for which a session with enough to do postpones a round, so that it covers more events."""
+LATE_TIMER: Final = 0.25
+"""Seconds that a session leaves a timer to the session that has set it."""
+RECONCILE_INTERVAL: Final = 0.5
+MAX_LAST_ROUNDS: Final = 20
+MAX_FOLLOWERS: Final = 250
+MAX_DUPLICATES: Final = 250
+FIRST_BATCH_SIZE: Final = 100
+MAX_BATCH_SIZE: Final = 1000
+MAX_BATCH_BYTES: Final = 16 * 2**20
+CLOCK_SET_BACK: Final = 60.0
+"""Seconds by which the broker's clock must have been set back for the timers to be discarded."""
+
+
+class Conflict(Exception):
+    """Another session has changed the lines during this round, or has reserved them."""
+
+
+class Standing(Struct, frozen=True):
+    """What a session finds at the beginning of a round. ``now`` is the broker's time."""
+
+    now: float
+    version: int | None
+    head: bytes | None
+    """The stored head. It may be left out if the session knows this version."""
+    subscribers: frozenset[int]
+    """The sessions that consume the queue through its lines."""
+    is_paused: bool
+    has_foreign: bool = False
+    holders: frozenset[int] = frozenset()
+    """Other sessions that hold events, if they can take them unnoticed."""
+
+
+class LineStore(ABC):
+    """A broker's storage of one queue's lines, for the session ``holder``. It implements ``RowSource``. Any method
+    may raise Conflict, or the errors of the broker's driver."""
+
+    holder: int
+    reconcile_interval = RECONCILE_INTERVAL
+    """The least seconds between two calls of ``claims`` for sessions that may no longer report."""
+
+    def transaction(self) -> AbstractContextManager[object]:
+        """Returns the context in which a round runs."""
+        return nullcontext()
+
+    @abstractmethod
+    def begin(self, known_version: int | None, is_urgent: bool) -> Standing:
+        """Begins a round. With ``is_urgent``, earlier ones have failed, and other sessions should let it finish."""
+
+    @abstractmethod
+    def read(self, keys: Collection[str]) -> Mapping[str, bytes]: ...
+
+    @abstractmethod
+    def timers(self, since: float, most: int) -> list[tuple[str, float]]: ...
+
+    @abstractmethod
+    def existing(self, numbers: Collection[int]) -> set[int]: ...
+
+    @abstractmethod
+    def claims(self) -> list[Claimed]:
+        """Returns the queue's events that sessions hold, or have left behind."""
+
+    @abstractmethod
+    def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
+        """Returns about ``most`` events that are not filed yet, and whether there may be more. Advances the cursor,
+        which is empty for new lines."""
+
+    @abstractmethod
+    def commit(
+        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+    ) -> tuple[int | None, dict[int, Delivery]]:
+        """Stores the rows, and claims the events. Returns the new version, and the deliveries of the events that
+        still exist, by number."""
+
+    @abstractmethod
+    def discard(self) -> None:
+        """Makes the next round build the lines again."""
+
+    def withdraw(self) -> None:  # noqa: B027 - optional
+        """Lets foreign sessions take events, because this one holds none and takes none. Called after the
+        transaction."""
+
+    @abstractmethod
+    def wake_others(self) -> None:
+        """Makes the other subscribers begin a round. Called after the transaction."""
+
+
+class KeyedSubscription:
+    """Runs the rounds of one session for one queue. Call ``run`` when the monotonic time ``due`` has come. With a
+    ``prefetch`` of 0, the session only releases what it still holds."""
+
+    def __init__(self, store: LineStore, prefetch: int, demand: KeyDemand) -> None:
+        self.store = store
+        self.prefetch = prefetch
+        self.demand = demand
+        self.due = 0.0
+        self.backlog = KeyBacklog()
+        self.has_room = True
+        self.has_more = False
+        """Whether the last round has left work for the next one."""
+        self.is_owed = False
+        """Whether the last round has left an event behind that this session could start."""
+        self.timer = math.inf
+        """The broker's time at which the clock alone may let an event start."""
+        self.seen: tuple[int | None, frozenset[int]] | None = None
+        """The version and the subscribers after the last round."""
+        self._lines: Lines | None = None
+        self._version: int | None = None
+        self._held: set[int] = set()
+        self._deleted: set[int] = set()
+        self._retries: dict[int, float] = {}
+        self._load = 0
+        self._batch_size = FIRST_BATCH_SIZE
+        self._conflicts = 0
+        self._has_arrivals = True
+        self._has_cancelled = False
+        self._is_shared_with_idle = False
+        self._filing_since: float | None = None
+        self._reconciled_at = -math.inf
+        self._has_set_timer = False
+
+    # What the session reports, once the broker has stored it
+
+    def change(self, prefetch: int, demand: KeyDemand) -> None:
+        if demand.rules != self.demand.rules:
+            self._lines = None
+        self.prefetch, self.demand = prefetch, demand
+        self.look()
+
+    def look(self, delay: float = 0.0) -> None:
+        """Asks for a round within ``delay`` seconds."""
+        self.due = min(self.due, time.monotonic() + delay)
+
+    def arrived(self) -> None:
+        """Reports that the queue may have new events."""
+        self._has_arrivals = True
+        self.look(0.0 if self.has_room or self._is_shared_with_idle else MAX_DELAY)
+
+    def adopted(self, numbers: Iterable[int]) -> None:
+        """Reports events that the session has taken over from its predecessor."""
+        self._held.update(numbers)
+        self.look()
+
+    def deleted(self, numbers: Collection[int]) -> None:
+        """Reports events that the session has acknowledged, buried or replaced by a copy."""
+        self._held.difference_update(numbers)
+        self._deleted.update(numbers)
+        self.look(0.0 if self._is_running_low() else MAX_DELAY)
+
+    def returned(self, numbers: Collection[int]) -> None:
+        """Reports events that the session has given back."""
+        self._held.difference_update(numbers)
+        self.look()
+
+    def retried(self, number: int, delay: float) -> None:
+        """Reports an event that is retried in place in ``delay`` seconds."""
+        self._retries[number] = delay
+        self.returned([number])
+
+    def halve_batch(self) -> bool:
+        """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
+        was_larger, self._batch_size = self._batch_size > 1, max(1, self._batch_size // 2)
+        return was_larger
+
+    def _is_running_low(self) -> bool:
+        if self._lines is None or not self._held or not self._lines.knows_hand(self.store.holder):
+            return True
+        load = self._lines.load(self.store.holder, without=self._deleted)
+        return load < self._load and 2 * load <= self.demand.slots + self.prefetch
+
+    # A round
+
+    def run(self) -> list[Delivery]:
+        """Runs a round, and returns the events that it has taken. Raises the errors of the broker's driver; the round
+        is then still due."""
+        lines, self._lines = self._lines, None  # they are valid again only after a commit
+        try:
+            with self.store.transaction():
+                standing = self.store.begin(None if lines is None else self._version, self._conflicts >= 2)
+                lines = self._open(standing, lines)
+                if standing.has_foreign:
+                    self.store.discard()
+                if lines is not None:
+                    self._release(lines, standing)
+                    is_filing = self._file(lines)
+                    taken = self._take(lines, standing, is_filing)
+                    is_new, rows = lines.is_new, lines.changes()
+                    version, deliveries = self.store.commit(rows, is_new, taken)
+        except Conflict:
+            self._conflicts += 1
+            self.due = time.monotonic() + random.uniform(0.0, min(MAX_DELAY, 0.002 * self._conflicts))
+            return []
+        has_timer_passed = self.timer <= standing.now
+        self._conflicts, self.due, self.timer, self.has_more = 0, math.inf, math.inf, False
+        if lines is None:
+            self.seen = standing.version, standing.subscribers
+            self.is_owed, self.has_room, self.backlog = False, False, KeyBacklog()
+            if standing.has_foreign and self.prefetch:
+                self.look(RECONCILE_INTERVAL)
+            if not self._held:
+                self.store.withdraw()
+            return []
+        self._has_set_timer = bool(rows) or (self._has_set_timer and version == self._version)
+        self._lines, self._version, self._has_arrivals = lines, version, is_filing
+        self.seen = version, standing.subscribers
+        self._received(taken, deliveries)
+        self._plan(lines, standing, has_changed=bool(rows) or has_timer_passed)
+        return [deliveries[event.number] for event in taken if event.number in deliveries]
+
+    def finish(self) -> None:
+        """Runs the last round of a session whose prefetch is 0, which stores the delays of its retries."""
+        for _ in range(MAX_LAST_ROUNDS if self._retries else 1):
+            self.run()
+            if not self._conflicts:
+                return
+            time.sleep(max(0.0, self.due - time.monotonic()))
+
+    def _open(self, standing: Standing, cached: Lines | None) -> Lines | None:
+        """Returns the current lines, which are built again if necessary, or None if this session must step aside."""
+        rules, holder = self.demand.rules, self.store.holder
+        if standing.has_foreign:
+            return None
+        lines = cached if standing.version == self._version else None
+        if lines is None and (head := decode_head(standing.head)) is not None:
+            lines = Lines(self.store, rules, head)
+        if lines is not None:
+            # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
+            has_other_rules = lines.head.rules != rules and holder == max(standing.subscribers, default=None)
+            has_strangers = not standing.holders <= lines.head.holders
+            if has_other_rules or has_strangers or standing.now < lines.head.saved_at - CLOCK_SET_BACK:
+                lines = None
+        if lines is None and holder not in standing.subscribers:
+            return None
+        lines = lines or Lines(self.store, rules, None)
+        lines.begin(standing.now)
+        if lines.is_new:
+            lines.inherit(self.store.claims())
+            self._has_arrivals = True
+        return lines
+
+    def _release(self, lines: Lines, standing: Standing) -> None:
+        """Releases the events that this session no longer holds, and those of sessions that have left."""
+        holder = self.store.holder
+        lines.wake()
+        absent = lines.head.holders - standing.subscribers - {holder}
+        has_news = self.seen is None or self.seen[1] != standing.subscribers
+        if absent and (
+            has_news or not self._reconciled_at <= standing.now < self._reconciled_at + self.store.reconcile_interval
+        ):
+            lines.reconcile(absent, self.store.claims())
+            self._reconciled_at = standing.now
+        gone = lines.hand(holder).keys() - self._held
+        lines.release(holder, gone & self._deleted)
+        for number in gone - self._deleted:
+            if number in self._retries:
+                lines.put_back(holder, number, returns=0, delay=self._retries[number])
+            else:
+                lines.put_back(holder, number)
+
+    def _file(self, lines: Lines) -> bool:
+        """Files new events, and returns whether more may be left."""
+        if not self._has_arrivals or not self.prefetch:
+            return self._has_arrivals
+        arrivals, has_more = self.store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
+        lines.file(arrivals)
+        if not has_more:
+            lines.head.inherited.clear()
+            self._filing_since = None
+        elif self._filing_since is None:
+            self._filing_since = time.monotonic()
+        return has_more
+
+    def _take(self, lines: Lines, standing: Standing, is_filing: bool) -> list[Taken]:
+        """Takes the events that this session has room for, and records whether it is left with a free slot."""
+        holder, demand, head = self.store.holder, self.demand, lines.head
+        head.idle &= standing.subscribers
+        if not self.prefetch or standing.is_paused or holder not in standing.subscribers:
+            head.idle.discard(holder)
+            return []
+        waits_for_filing = is_filing and time.monotonic() < (self._filing_since or 0.0) + MAX_FILING_WAIT
+        taken: list[Taken] = []
+        if not (demand.rules.unique and waits_for_filing):
+            taken = lines.take(holder, min(self._room(lines), self._batch_size), self._has_cancelled)
+        if taken and demand.followers and not lines.is_startable:
+            most = min(self._room_for_followers(lines), self._batch_size - len(taken))
+            taken += lines.take_followers(holder, list(taken), demand.slots, demand.followers, max(0, most))
+        if head.duplicates:
+            held = sum(event.path == (DUPLICATES,) for event in lines.hand(holder).values())
+            taken += lines.take_duplicates(holder, min(MAX_DUPLICATES - held, self._batch_size))
+        if lines.load(holder) < min(demand.slots, self.prefetch):
+            head.idle.add(holder)
+        else:
+            head.idle.discard(holder)
+        return taken
+
+    def _room(self, lines: Lines) -> int:
+        """Returns how many more events this session may take. It fetches none ahead that an idle one could start."""
+        holder = self.store.holder
+        most = min(self.demand.slots, self.prefetch) if lines.head.idle - {holder} else self.prefetch
+        return max(0, most - lines.load(holder))
+
+    def _room_for_followers(self, lines: Lines) -> int:
+        held, demand = len(lines.hand(self.store.holder)), self.demand
+        room = min(MAX_FOLLOWERS, demand.slots * demand.followers) - (held - lines.load(self.store.holder))
+        return min(room, self.prefetch - held) if demand.is_strict else room
+
+    def _received(self, taken: Sequence[Taken], deliveries: Mapping[int, Delivery]) -> None:
+        """Records the result of a committed round."""
+        self._held.update(deliveries)
+        self._retries.clear()
+        self._deleted = {event.number for event in taken} - deliveries.keys()  # they were cancelled
+        self._has_cancelled = bool(self._deleted) or (self._has_cancelled and not deliveries)
+        for event in taken:
+            if event.is_duplicate and event.number in deliveries:
+                deliveries[event.number].is_duplicate = True
+        if sum(len(delivery.message.body) for delivery in deliveries.values()) > MAX_BATCH_BYTES:
+            self.halve_batch()
+        elif len(taken) >= self._batch_size:
+            self._batch_size = min(MAX_BATCH_SIZE, 2 * self._batch_size)
+
+    def _plan(self, lines: Lines, standing: Standing, has_changed: bool) -> None:
+        """Sets the time of the next round, and wakes idle sessions if this one leaves work behind."""
+        holder = self.store.holder
+        is_taking = self.prefetch > 0 and not standing.is_paused and holder in standing.subscribers
+        self._load = lines.load(holder)
+        self._is_shared_with_idle = bool(lines.head.idle - {holder})
+        self.has_room = is_taking and self._room(lines) > 0
+        self.is_owed = self.has_room and lines.is_startable
+        self.backlog = backlog_of(lines)
+        self.has_more = self.is_owed or bool(self._deleted) or (self._has_arrivals and self.prefetch > 0)
+        if self.has_more:
+            self.look()
+        if is_taking:
+            self.timer = lines.next_timer
+            self.look(self.timer - standing.now + (0.0 if self._has_set_timer else LATE_TIMER))
+        if lines.head.holders - standing.subscribers - {holder} and self.prefetch:
+            self.look(RECONCILE_INTERVAL)
+        if has_changed and lines.is_startable and not self.has_room and self._is_shared_with_idle:
+            self.store.wake_others()
+        if not self.prefetch and not self._held:
+            self.store.withdraw()

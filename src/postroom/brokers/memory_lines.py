@@ -1,0 +1,148 @@
+"""The lines of a queue in the in-memory broker."""
+
+import heapq
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import count
+from operator import attrgetter
+
+from msgspec import Struct
+
+from postroom.base.policy.line_rows import HEAD, Row
+from postroom.base.policy.lines import Arrival, Claimed, Taken
+from postroom.base.wire.message import Message
+
+from .keyed import LineStore, Standing
+from .session import Delivery
+
+_versions = count(1)
+_place = attrgetter("place")
+
+
+class QueuedEvent(Struct, eq=False):
+    """A message in a queue. Ready events are sorted by ``place``, which puts urgent ones first. ``since`` is the time
+    at which the event became or will become ready."""
+
+    place: tuple[bool, int]
+    message: Message
+    since: float
+    returns: int = 0
+
+    @property
+    def number(self) -> int:
+        return self.place[1]
+
+
+class StoredLines:
+    """The rows of one queue's lines."""
+
+    def __init__(self) -> None:
+        self.rows: dict[str, Row] = {}
+        self.version: int | None = None
+
+    def clear(self) -> None:
+        self.rows.clear()
+        self.version = None
+
+
+class QueueView(Struct, frozen=True):
+    """What the lines need to know of a queue. ``held`` has the events of each session."""
+
+    now: float
+    lines: StoredLines
+    ready: list[QueuedEvent]
+    held: Mapping[int, Sequence[QueuedEvent]]
+    subscribers: frozenset[int]
+    has_foreign: bool
+    is_paused: bool
+
+
+class MemoryLines(LineStore):
+    """The caller of a round holds the broker's lock. ``view`` returns the queue as it is now, ``hand_out`` makes the
+    session the holder of an event, and ``wake`` wakes all sessions."""
+
+    reconcile_interval = 0.0
+
+    def __init__(
+        self,
+        holder: int,
+        view: Callable[[], QueueView],
+        hand_out: Callable[[QueuedEvent], Delivery],
+        wake: Callable[[], None],
+    ) -> None:
+        self.holder = holder
+        self._new_view = view
+        self._view = view()
+        self._hand_out = hand_out
+        self._wake = wake
+
+    def begin(self, known_version: int | None, is_urgent: bool) -> Standing:
+        view = self._view = self._new_view()
+        head = view.lines.rows.get(HEAD)
+        strangers = frozenset(holder for holder, events in view.held.items() if events) - view.subscribers
+        state = None if head is None else head.state
+        return Standing(
+            view.now, view.lines.version, state, view.subscribers, view.is_paused, view.has_foreign, strangers
+        )
+
+    def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
+        rows = self._view.lines.rows
+        return {key: rows[key].state or b"" for key in keys if key in rows}
+
+    def timers(self, since: float, most: int) -> list[tuple[str, float]]:
+        timers = ((row.timer, row.key) for row in self._view.lines.rows.values() if row.timer is not None)
+        return [(key, timer) for timer, key in heapq.nsmallest(most, timers)]
+
+    def existing(self, numbers: Collection[int]) -> set[int]:
+        held = {event.number for events in self._view.held.values() for event in events}
+        return {number for number in numbers if number in held or self._index_of(number) is not None}
+
+    def claims(self) -> list[Claimed]:
+        return [
+            Claimed(event.number, holder, event.returns, event.message.headers, event.message.published)
+            for holder, events in self._view.held.items()
+            for event in events
+        ]
+
+    def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
+        ready, last = self._view.ready, int(cursor.get("", b"0"))
+        urgent = ready[bisect_right(ready, (False, last), key=_place) : bisect_left(ready, (True, 0), key=_place)]
+        events = sorted(urgent + ready[bisect_right(ready, (True, last), key=_place) :], key=attrgetter("number"))
+        if events:
+            cursor[""] = b"%d" % events[-1].number
+        return [
+            Arrival(event.number, event.message.headers, event.message.published, event.since) for event in events
+        ], False
+
+    def commit(
+        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+    ) -> tuple[int | None, dict[int, Delivery]]:
+        lines = self._view.lines
+        if replaces_all:
+            lines.clear()
+        for row in rows:
+            if row.state is None:
+                del lines.rows[row.key]
+            else:
+                lines.rows[row.key] = row
+        if rows:
+            lines.version = next(_versions)
+        deliveries = {}
+        for event in taken:
+            if (index := self._index_of(event.number)) is not None:
+                deliveries[event.number] = self._hand_out(self._view.ready.pop(index))
+        return lines.version, deliveries
+
+    def discard(self) -> None:
+        self._view.lines.clear()
+
+    def wake_others(self) -> None:
+        self._wake()
+
+    def _index_of(self, number: int) -> int | None:
+        ready = self._view.ready
+        for place in ((True, number), (False, number)):
+            index = bisect_left(ready, place, key=_place)
+            if index < len(ready) and ready[index].place == place:
+                return index
+        return None

@@ -1,0 +1,201 @@
+"""The SQL for the lines of a queue (``lines.py``). In all statements $1 is the queue.
+
+Each change gives a row of ``lines`` a higher version, and a reader takes the highest. So it passes none of the old
+rows that an open transaction keeps.
+"""
+
+from typing import Final
+
+from .claims import late_events
+from .lanes import LINES
+from .liveness import IS_REGISTERED
+from .schema import NOW
+
+RESERVATION: Final = 0.25
+"""Seconds for which a session whose rounds keep failing has the lines to itself."""
+
+
+def _newest(key: str, columns: str, queue: str = "$1") -> str:
+    where = f"queue = {queue} AND key = {key}"
+    return f"(SELECT {columns} FROM postroom.lines WHERE {where} ORDER BY version DESC LIMIT 1)"  # noqa: S608
+
+
+_NO_KEY: Final = "''::bytea"
+_VERSION: Final = _newest(_NO_KEY, "version")
+_HAS_FOREIGN: Final = "EXISTS (SELECT FROM postroom.subscriptions WHERE queue = $1)"
+_ME: Final = f"EXISTS (SELECT {IS_REGISTERED.format('$2')} FOR KEY SHARE)"
+
+
+def _subscribers(queue: str) -> str:
+    return f"ARRAY(SELECT session FROM postroom.subscriptions s WHERE s.queue = {queue} || '{LINES}')"  # noqa: S608
+
+
+# $2 session, $3 the version that it knows
+STANDING: Final = f"""
+SELECT EXISTS (SELECT {IS_REGISTERED.format("$2")}), {NOW}, version, CASE WHEN version <> $3 THEN state END,
+       coalesce(reserved_by <> $2 AND reserved_until > {NOW}, false), {_subscribers("$1")},
+       EXISTS (SELECT FROM postroom.queues WHERE name = $1 AND paused), {_HAS_FOREIGN}
+FROM (SELECT) one LEFT JOIN {_newest(_NO_KEY, "*")} head ON true
+"""  # noqa: S608
+
+# $1 queues
+CHANGES: Final = f"""
+SELECT name, {_newest(_NO_KEY, "version", "name")}, {_subscribers("name")},
+       EXISTS (SELECT FROM postroom.subscriptions WHERE queue = name)
+FROM unnest($1::text[]) name
+"""  # noqa: S608
+"""Tells a poll whether other sessions have changed the lines of these queues, or have come or gone."""
+
+# $2 session
+RESERVE: Final = f"""
+UPDATE postroom.lines SET reserved_by = $2, reserved_until = {NOW} + {RESERVATION}
+WHERE ctid = {_newest(_NO_KEY, "ctid")} AND reserved_until < {NOW}
+"""  # noqa: S608
+
+END_RESERVATION: Final = f"""
+UPDATE postroom.lines SET reserved_until = 0 WHERE ctid = {_newest(_NO_KEY, "ctid")} AND reserved_by = $2
+"""  # noqa: S608
+
+# $2 keys, which include the head's. Only its version is returned.
+READ: Final = f"""
+SELECT wanted, version, CASE WHEN wanted <> '' THEN state END
+FROM unnest($2::bytea[]) wanted, LATERAL {_newest("wanted", "version, state")} row
+"""  # noqa: S608
+
+TIMERS: Final = "SELECT key, timer FROM postroom.lines WHERE queue = $1 AND timer >= $2 ORDER BY timer LIMIT $3"
+
+# $1 lanes, $2 the number in each
+EXISTING: Final = """
+SELECT wanted.lane, wanted.seq FROM unnest($1::text[], $2::bigint[]) wanted (lane, seq)
+WHERE (SELECT true FROM postroom.events e WHERE e.lane = wanted.lane AND e.seq = wanted.seq)
+"""
+
+# $1 lanes. A claim without any event that still exists has one row of NULLs.
+CLAIMS: Final = """
+SELECT claim.id, holder, returns, claim.lane, e.seq, e.headers, e.published
+FROM postroom.claims claim LEFT JOIN LATERAL (
+    SELECT e.* FROM unnest(claim.seqs) number, LATERAL (
+        SELECT seq, headers, published FROM postroom.events WHERE lane = claim.lane AND seq = number OFFSET 0) e
+) e ON true
+WHERE claim.lane = ANY ($1::text[])
+"""
+
+_EVENT: Final = "json_build_array(seq, headers, published)"
+
+# $1 lanes, and for each $2 the last number that was filed and $3 the snapshot of that time; $4 the limit for each.
+# Returns for each lane this statement's snapshot, its late events, and the events beyond the number.
+ARRIVALS: Final = f"""
+SELECT position.lane, pg_current_snapshot()::text, (
+    SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
+        SELECT * FROM {late_events("position.lane", "position", "seq, headers, published")} e ORDER BY seq LIMIT $4) e
+), (
+    SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
+        SELECT seq, headers, published FROM postroom.events e WHERE e.lane = position.lane AND e.seq > position.seq
+        ORDER BY seq LIMIT $4) e
+)
+FROM (SELECT lane, seq, seen::pg_snapshot
+      FROM unnest($1::text[], $2::bigint[], $3::text[]) wanted (lane, seq, seen) OFFSET 0) position
+"""  # noqa: S608
+
+# The next page of a large transaction that was committed late, between the snapshots $4 and $5.
+# $1 lane, $2 and $3 the range of numbers, $6 limit
+LATE_PAGE: Final = f"""
+SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
+    SELECT seq, headers, published FROM postroom.events
+    WHERE lane = $1 AND seq > $2 AND seq <= $3 AND age(xmin) <= age(xid::xid)
+      AND NOT pg_visible_in_snapshot(xid, $4::text::pg_snapshot)
+      AND pg_visible_in_snapshot(xid, $5::text::pg_snapshot)
+    ORDER BY seq LIMIT $6) e
+"""  # noqa: S608
+
+# Stores a round, unless another has come first. It returns a row if it has.
+# $2 session, $3 the version that the round has read, $4 the new one, $5 whether all other rows are deleted,
+# $6 keys to delete, $7 to $9 keys, timers and states to update, $10 to $12 the same to insert,
+# $13 claims without a holder to delete, $14 the place of the new claims, and for each event that is taken:
+# $15 its claim, $16 its returns, $17 its lane, $18 its number. A negative timer stands for none.
+COMMIT: Final = f"""
+WITH allowed AS MATERIALIZED (
+    SELECT FROM {_newest(_NO_KEY, "*")} head
+    WHERE version = $3 AND (reserved_by = $2 OR reserved_until <= {NOW}) AND NOT {_HAS_FOREIGN} AND {_ME}
+), replaced AS (
+    DELETE FROM postroom.lines WHERE $5 AND queue = $1 AND key > {_NO_KEY} AND EXISTS (SELECT FROM allowed)
+), deleted AS (
+    DELETE FROM postroom.lines
+    WHERE ctid = ANY (ARRAY(SELECT {_newest("wanted", "ctid")} FROM unnest($6::bytea[]) wanted))
+      AND EXISTS (SELECT FROM allowed)
+), changed AS MATERIALIZED (
+    SELECT {_newest("new.key", "ctid")} AS place, timer, state
+    FROM unnest($7::bytea[], $8::float8[], $9::bytea[]) new (key, timer, state) WHERE EXISTS (SELECT FROM allowed)
+), updated AS (
+    UPDATE postroom.lines
+    SET version = $4, timer = nullif(changed.timer, -1), state = changed.state, reserved_until = 0
+    FROM changed WHERE lines.ctid = changed.place
+), inserted AS (
+    INSERT INTO postroom.lines (queue, key, version, timer, state)
+    SELECT $1, key, $4, nullif(timer, -1), state
+    FROM unnest($10::bytea[], $11::float8[], $12::bytea[]) new (key, timer, state) WHERE EXISTS (SELECT FROM allowed)
+), returned AS (
+    DELETE FROM postroom.claims WHERE id = ANY ($13::bigint[]) AND holder IS NULL AND EXISTS (SELECT FROM allowed)
+), claimed AS (
+    INSERT INTO postroom.claims (id, place, holder, returns, lane, seqs)
+    SELECT id, $14, $2, returns, lane, array_agg(seq ORDER BY seq)
+    FROM unnest($15::bigint[], $16::bigint[], $17::text[], $18::bigint[]) taken (id, returns, lane, seq)
+    WHERE EXISTS (SELECT FROM allowed) GROUP BY id, returns, lane
+)
+SELECT true FROM allowed
+"""  # noqa: S608
+
+# $1 claims
+FETCH: Final = """
+SELECT claim.id, e.seq, e.id, headers, published, body, returns FROM unnest($1::bigint[]) wanted,
+    LATERAL (SELECT * FROM postroom.claims WHERE id = wanted OFFSET 0) claim, LATERAL unnest(claim.seqs) number,
+    LATERAL (SELECT * FROM postroom.events WHERE lane = claim.lane AND seq = number OFFSET 0) e
+"""
+
+DISCARD: Final = f"""
+UPDATE postroom.lines SET version = version + 1, state = '' WHERE ctid = {_newest(_NO_KEY, "ctid")}
+"""  # noqa: S608
+"""Empties the head, so that the next round builds the lines again. It fails every round that is under way."""
+
+LOCK_ALL: Final = "SELECT pg_advisory_xact_lock(number) FROM unnest($1::bigint[]) number"
+
+# Keeps foreign sessions out of the lanes, by a claim without events that the position of each lane lists as held.
+# The positions go back to the beginning, from where a foreign session can find every event later. If one has
+# moved them, the lines are discarded.
+# $2 session, $3 lanes, $4 id of the claim, $5 its place
+FENCE: Final = f"""
+WITH allowed AS MATERIALIZED (
+    SELECT WHERE NOT {_HAS_FOREIGN} AND {_ME}
+), newest AS MATERIALIZED (
+    SELECT name, position.* FROM allowed, unnest($3::text[]) name LEFT JOIN LATERAL (
+        SELECT place, seq, held FROM postroom.positions WHERE lane = name ORDER BY place DESC LIMIT 1) position ON true
+), old_fences AS (
+    DELETE FROM postroom.claims
+    WHERE lane = $1 || '{LINES}' AND (holder IS NULL OR holder = $2) AND EXISTS (SELECT FROM allowed)
+), fence AS (
+    INSERT INTO postroom.claims (id, place, holder, lane, seqs)
+    SELECT $4, $5, $2, $1 || '{LINES}', '{{}}' FROM allowed
+), old_positions AS (
+    DELETE FROM postroom.positions old USING newest WHERE old.lane = newest.name AND old.place = newest.place
+), new_positions AS (
+    INSERT INTO postroom.positions (lane, place, seq, seen, held)
+    SELECT name, coalesce(place, 0) + 1, 0, pg_current_snapshot(),
+           ARRAY(SELECT id FROM postroom.claims WHERE id = ANY (newest.held) AND holder <> $2) || $4::bigint
+    FROM newest
+), discarded AS (
+    UPDATE postroom.lines SET version = version + 1, state = '' WHERE ctid = {_newest(_NO_KEY, "ctid")}
+      AND EXISTS (SELECT FROM newest WHERE seq IS DISTINCT FROM 0)
+), created AS (
+    INSERT INTO postroom.lines (queue, key, version, state)
+    SELECT $1, '', ({NOW} * 1e6)::bigint, '' FROM allowed WHERE {_VERSION} IS NULL
+)
+SELECT true FROM allowed
+"""  # noqa: S608
+
+# $2 session
+REMOVE_FENCE: Final = f"DELETE FROM postroom.claims WHERE lane = $1 || '{LINES}' AND holder = $2"  # noqa: S608
+
+# A session that deletes ready events counts as foreign, so that the lines are not used meanwhile. $2 session
+INTERRUPT: Final = f"""
+INSERT INTO postroom.subscriptions (session, queue) SELECT $2, $1 WHERE {_VERSION} IS NOT NULL ON CONFLICT DO NOTHING
+"""
