@@ -11,6 +11,8 @@ BENCHES = {
     "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, all without options"
     " (rows: waits, awaits, computes, mixed, idle)",
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
+    "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
+    " (rows: rates, neighbour, cost)",
     "bulk": "compares enqueue_many of a job with queue_json_publish_many",
     "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",
     "celery": "compares Celery's tasks on Postroom with Celery's worker and potatoq (rows: empty, orm, size)",
@@ -36,6 +38,7 @@ BENCHES = {
 }
 ON_EACH_BROKER = ("bulk", "live", "live-start", "roundtrip", "dashboard", "history")
 ON_SERVERS = ("scale",)  # these run on each broker that has a server
+WITH_LINES = ("keys",)
 
 
 def main() -> int:
@@ -44,6 +47,8 @@ def main() -> int:
     args = parser.parse_case()
     module = importlib.import_module(f"benchmarks.speed.{args.case.replace('-', '_')}")
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
+    if args.case in WITH_LINES:
+        brokers = ("sqlite", "postgresql")
     held = True
     for options in parser.runs(args, module, brokers):
         result = module.run(**options)

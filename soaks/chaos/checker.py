@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
+from postroom.brokers.tables.claims import LEASE
+
 from . import flow_checker, reasons
 from .events import HARD_TIMEOUT, Event, Flow, Removal, Round, Run
 from .history import CRASH, Harm, Letter, Record, Removed, result_of
@@ -57,7 +59,7 @@ def lost(round: Round) -> Findings:
             for event in events:
                 if not reasons.exists(round, event) or event.effects or event.letters or event.may_be_cancelled:
                     continue
-                if not (workload.unique and any(_replaces(other, event) for other in events)):
+                if not (workload.unique and any(_replaces(round, other, event) for other in events)):
                     yield "it was committed, but has no effect and is no dead letter", [event]
 
 
@@ -410,7 +412,7 @@ def result(round: Round) -> Findings:
             is_replaced = event.workload.unique and any(
                 other is not event and other.workload is event.workload and other.publish.key == event.publish.key
                 for other in round.events
-                if other.runs and _replaces(other, event)
+                if other.runs and _replaces(round, other, event)
             )
             if is_replaced and reasons.for_a_duplicate(round, event):
                 right += [("unknown", None)] * bool(right)  # it lost its outcome, and then another has replaced it
@@ -520,8 +522,12 @@ def _beyond(round: Round, node: str, runs: Runs, total: int, each: int) -> Findi
                 yield f"{node} ran {len(running)} at the same time, and may run {total}", events
 
 
-def _replaces(other: Event, event: Event) -> bool:
+def _replaces(round: Round, other: Event, event: Event) -> bool:
     """Whether, with ``unique_by``, another event of the key has run in the place of this one."""
+    if event.workload.keeps_first and other.runs and (other.effects or other.letters):
+        ended = other.runs[-1].until + round.plan.margin  # a fault may delay its acknowledgement
+        faults = (fault for fault in round.faults if fault.at < ended)
+        return event.publish.at < max([ended, *(fault.until + round.plan.margin + LEASE for fault in faults)])
     if other.runs:
         return bool(other.effects or other.letters) and other.runs[-1].at > event.publish.at
     return bool(other.letters) and (other.answer is None or other.answer.at > event.publish.at)

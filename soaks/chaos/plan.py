@@ -5,7 +5,7 @@ from random import Random
 from msgspec import Struct
 
 from .programs import FlowLoad, draw_load
-from .workloads import WORKLOADS, Workload, add_removals, batches, tasks, vary_execution, vary_operation
+from .workloads import WORKLOADS, Workload, add_removals, batches, tasks, vary_execution, vary_keys, vary_operation
 
 FILE = "plan.json"
 SCHEDULED = "ticks"
@@ -147,6 +147,8 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
         is_shared = Random(f"{seed} shared {workload.queue}").random() < 0.6
         workload.is_shared = is_shared and workload.is_job and not workload.unique
         workload.awaited = is_awaited
+    for workload in plan.workloads if broker != "rabbitmq" else ():
+        vary_keys(workload, Random(f"{seed} keys {workload.queue}"))
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)
     plan.workers = [node for node in plan.consumers if Random(f"{seed} worker {node}").random() < 0.4]

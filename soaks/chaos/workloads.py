@@ -30,6 +30,10 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     rate: int | None = None  # events a second
     limit_by_key: bool = False
     unique: bool = False
+    keeps_first: bool = False
+    debounce: float | None = None
+    fair: bool = False
+    priorities: bool = False
     once: bool = False
     keep_results: bool = False
     search_by: bool = False  # the history is searched by the order of an event
@@ -94,6 +98,10 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
             "rate": self.rate and f"{self.rate}/s",
             "limit_by": "key" if self.limit_by_key else None,
             "unique_by": "key" if self.unique else None,
+            "fair_by": "key" if self.fair else None,
+            "priorities": self.priorities,
+            "keep": "first" if self.keeps_first else "latest",
+            "debounce": self.debounce,
             "search_by": ("order", "customer") if self.search_by else (),
             "keep_details": self.keep_details,
         }
@@ -241,6 +249,21 @@ def vary_operation(workload: Workload, chance: Random) -> None:
     workload.search_by = chance.random() < 0.5
     workload.keep_details = chance.random() < 0.3
     workload.retries_by_search = chance.random() < 0.6
+
+
+def vary_keys(workload: Workload, chance: Random) -> None:
+    """Draws the options that need a broker with lines."""
+    if workload.batch_size or workload.bulks or chance.random() < 0.5:
+        return
+    if workload.unique:
+        workload.keeps_first = chance.random() < 0.4
+        workload.debounce = chance.choice((None, 0.2))
+        workload.delayed = chance.choice((0, 0.3))
+    if (workload.ordered or workload.unique) and chance.random() < 0.4:
+        workload.limit, workload.limit_by_key = chance.choice((1, 2)), True
+    workload.fair = not workload.limit_by_key and chance.random() < 0.6
+    workload.priorities = not workload.ordered and chance.random() < 0.5
+    workload.keys = max(workload.keys, 3 * workload.fair)
 
 
 def add_removals(workload: Workload) -> None:

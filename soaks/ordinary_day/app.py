@@ -50,6 +50,12 @@ def mail(seconds: float) -> None:
         wait(seconds)
 
 
+@job("export", fair_by="tenant", limit=100)
+def export(tenant: int, seconds: float) -> None:
+    with recorded():
+        wait(seconds)
+
+
 @job("report", timeout=1500)
 def report(seconds: float) -> None:
     with recorded():

@@ -15,6 +15,7 @@ class Call(Struct):
     at: float
     queue: str
     seconds: float
+    tenant: int = 0
 
 
 class Command(Struct):
@@ -69,9 +70,17 @@ def draw(seed: int, short: bool) -> Plan:
         calls += [Call(at, queue, between(least, most)) for at in times]
     calls += [Call(chance.uniform(0, day), "report", between(20, longest)) for _ in range(chance.randint(1, 5))]
     calls += [Call(chance.uniform(0, day), "hang", math.inf) for _ in range(chance.randint(0, 3))]
+    calls += _exports(Random(f"{seed} exports"), day)
     return Plan(
         seconds=day,
         commands=[chance.choice(COMMANDS) for _ in range(chance.choice((1, 2, 2, 3)))],
         calls=sorted(calls, key=lambda call: call.at),
         deploys=sorted(chance.uniform(0, day) for _ in range(chance.choice((0, 1, 2)))),
     )
+
+
+def _exports(chance: Random, day: float) -> list[Call]:
+    """Draws the import of tenant 0, and single jobs of others."""
+    burst = chance.uniform(0, day)
+    calls = [Call(burst, "export", chance.uniform(0.3, 2.0)) for _ in range(60)]
+    return calls + [Call(chance.uniform(0, day), "export", 1.0, tenant) for tenant in range(1, 9)]

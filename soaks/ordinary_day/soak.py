@@ -92,6 +92,8 @@ def play(plan: Plan, machine: Machine) -> Day:
     deploying = Thread(current().process, partial(fleet.deploy, [began + at for at in plan.deploys]))
 
     def enqueue(call: Call) -> str:
+        if call.queue == "export":
+            return app.export.with_options(priority=call.tenant % 5 - 2).enqueue(call.tenant, call.seconds)
         if call.queue == "serial":
             return queue_json_publish(app.SERIAL, call.seconds)
         return app.hang.enqueue() if call.queue == "hang" else getattr(app, call.queue).enqueue(call.seconds)

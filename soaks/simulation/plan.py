@@ -53,8 +53,8 @@ def _vary(workload: Workload, chance: Random) -> None:
         workload.recycle_events = chance.choice((None, None, 3, 20))
         return
     if workload.unique:
-        workload.limit = chance.choice((None, None, 2))
+        workload.limit = chance.choice((None, None, 2)) or (workload.limit if workload.limit_by_key else None)
         workload.keep_results = chance.random() < 0.3
     workload.is_async = not workload.once and chance.random() < 0.3
-    if not workload.ordered and not workload.bulks and chance.random() < 0.2:
+    if (workload.limit_by_key or not workload.ordered) and not workload.bulks and chance.random() < 0.2:
         workload.rate = chance.choice((5, 20))

@@ -327,6 +327,8 @@ def draw_event(workload: Workload, event: str, transaction: bool) -> tuple[Job, 
     options = {"delay": delay, "urgent": urgent, **limits}
     facts = {"transaction": transaction, "hangs": hangs, "has_order": True, "customer": job.customer}
     write(Publish(time.monotonic(), event, node(), workload.queue, job.key, **facts, **options))
+    if workload.priorities and not urgent:
+        options["priority"] = chance.randint(-2, 2)
     return job, {"event_id": event, **options}
 
 

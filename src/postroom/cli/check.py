@@ -250,7 +250,10 @@ def _one_line(text: str) -> str:
 
 def _measure(measure: Measure) -> str:
     bounds = "" if measure.bounds is None else f";{measure.bounds[0]:g};{measure.bounds[1]:g}"
-    return f"'{measure.label}'={measure.value:.6g}{measure.unit}{bounds}"
+    value = f"{measure.value:.6g}"
+    if "e" in value:  # Nagios reads no exponent
+        value = f"{measure.value:.0f}"
+    return f"'{measure.label}'={value}{measure.unit}{bounds}"
 
 
 def _cron_line(level: Level, head: str) -> str:

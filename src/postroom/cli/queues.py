@@ -20,6 +20,7 @@ from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, count, counted, first_line, per_second, span
 from postroom.base.policy.checks import CheckState
+from postroom.base.policy.failures import endless_retries
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -138,6 +139,8 @@ def _remark(state: ListedQueue) -> str:
     events, the waiting flows, and for a flow's queue of signals a note that its delayed events are timers."""
     states = [problem.state for problem in judge(state, declared_bounds(state.queue)) if problem.state in REMARKS]
     remark = (REMARKS[states[0]] if states else "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
+    if not states and endless_retries([report.failures for report in state.reports]):
+        remark = "ONLY RETRIES"
     if states[:1] == [CheckState.LONG_RUNNING] and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""

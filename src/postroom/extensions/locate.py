@@ -115,6 +115,10 @@ def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) 
         return None
     if row.state == FlowState.DEAD:
         return EventFacts(EventState.DEAD, Outcome.FAILED, error=stored_in(row).record.reason, stored=stored)
+    if stored.is_flow and stored.outcome is Outcome.CANCELLED:  # Its row is the same if it has raised Drop.
+        recorded = in_history(broker, queue, event_id)
+        if recorded is not None and recorded.outcome is Outcome.DROPPED:
+            return EventFacts(EventState.UNKNOWN, Outcome.DROPPED, error=recorded.error, stored=stored)
     if stored.outcome is not None:
         states = {Outcome.SUCCEEDED: EventState.DONE, Outcome.FAILED: EventState.DEAD}
         return EventFacts(

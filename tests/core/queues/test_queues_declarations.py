@@ -362,10 +362,14 @@ def test_an_annotation_that_names_nothing() -> None:
         ({"rate": "0/s"}, "rate is '0/s'; write \"10/s\""),
         ({"limit_by": "account"}, "give limit= or rate= too"),
         ({"limit": 1, "limit_by": "acount"}, "limit_by is 'acount', which is no field of its payload"),
-        ({"limit": 1, "order_by": "account"}, "leave out limit, rate and unique_by"),
-        ({"unique_by": "account", "order_by": "account"}, "leave out limit, rate and unique_by"),
+        ({"unique_by": "account", "order_by": "account"}, "leave out unique_by"),
         ({"unique_by": "acount"}, "unique_by is 'acount', which is no field of its payload"),
-        ({"unique_by": "account", "limit_by": "account"}, "leave out limit_by"),
+        ({"fair_by": "account", "limit_by": "account", "limit": 1}, "leave out fair_by"),
+        ({"debounce": 5}, "give unique_by= too"),
+        ({"keep": "first"}, "give unique_by= too"),
+        ({"unique_by": "account", "keep": "last"}, 'give "latest" or "first"'),
+        ({"unique_by": "account", "debounce": "5s"}, "give seconds or a timedelta"),
+        ({"unique_by": "account", "debounce": 5, "debounce_max": 2}, "give a debounce of at most 2 s"),
     ],
 )
 def test_limits_that_cannot_work(options: Any, says: str) -> None:

@@ -43,6 +43,8 @@ EXPECTED = {
     "rate": (4, lambda stage: min(gaps(stage)) > 0.9, None),
 }
 TESTED_BELOW = {"queue", "once", "using", "unique_by", "max_bytes", "version", "upgrade", "keep_results", "every"}
+OF_KEYS = {"fair_by", "priorities", "keep", "debounce", "debounce_max"}
+"""These only change the order of the queue's events, or go with ``unique_by``. See ``test_job_keys``."""
 OF_THE_QUEUE = {
     *("processes", "dedicated", "prefetch", "recycle_events", "recycle_memory"),
     *("burst", "steady", "missed", "search_by", "keep_details"),
@@ -51,7 +53,7 @@ OF_THE_QUEUE = {
 
 
 def test_no_option_is_left_out():
-    assert EXPECTED.keys() - {"killed"} | TESTED_BELOW | OF_THE_QUEUE == JobOptions.__optional_keys__
+    assert EXPECTED.keys() - {"killed"} | TESTED_BELOW | OF_THE_QUEUE | OF_KEYS == JobOptions.__optional_keys__
 
 
 @pytest.mark.parametrize(

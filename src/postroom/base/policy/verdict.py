@@ -151,6 +151,8 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
         return Ack()
     if kind is FailureKind.RETRY and failed.max_attempts is None:
         asked = h.rescheduled(headers, retries=h.number(headers, h.RETRIES) + 1)
+        if failed.steps is None and not h.number(headers, h.ATTEMPTS):  # it would hide a real failure
+            asked[h.LAST_ERROR] = error
         return _as_asked(message, _cleared(asked), failed, limits, moment)
     headers = {name: value for name, value in headers.items() if name != h.FAILED_STEP}
     if failed.step:

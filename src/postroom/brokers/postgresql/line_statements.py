@@ -168,7 +168,8 @@ WITH allowed AS MATERIALIZED (
     SELECT WHERE NOT {_HAS_FOREIGN} AND {_ME}
 ), newest AS MATERIALIZED (
     SELECT name, position.* FROM allowed, unnest($3::text[]) name LEFT JOIN LATERAL (
-        SELECT place, seq, held FROM postroom.positions WHERE lane = name ORDER BY place DESC LIMIT 1) position ON true
+        SELECT place, seq, held FROM postroom.positions WHERE lane = name ORDER BY place DESC LIMIT 1
+    ) position ON true
 ), old_fences AS (
     DELETE FROM postroom.claims
     WHERE lane = $1 || '{LINES}' AND (holder IS NULL OR holder = $2) AND EXISTS (SELECT FROM allowed)

@@ -105,8 +105,9 @@ class Log:
         for failure in report.caught:
             is_outcome = is_done and failure is report.caught[-1]
             self._annotate(event, structs.replace(report if is_outcome else StepReport(), step=failure.step))
+            final = Outcome.FAILED if is_outcome and h.STEP_OPTIONS in event.message.headers else ""
             self._not_consumed(
-                event, seconds if is_outcome else None, "failed", str(failure.error), failure.traceback
+                event, seconds if is_outcome else None, "failed", str(failure.error), failure.traceback, final
             )
             text, values = "step %s was given up: %s", (failure.step, str(failure.error))
             self._write_failure(logging.WARNING, event, text, values, failure.traceback, step=failure.step)

@@ -52,7 +52,8 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     ``failed`` too if the flow's function gets the failure.
 
     ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled, or because it was a
-    request that failed. Whoever cancels a waiting event records that as such an attempt.
+    request that failed, and of a job that a flow has given up. Whoever cancels a waiting event records that as such
+    an attempt.
     """
 
     queue: str

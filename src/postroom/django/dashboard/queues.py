@@ -20,6 +20,7 @@ from postroom.operate.queue_names import require_queue
 from .chart import Period, charts, period_of
 from .consumers import consumer_rows, failures_by_consumer, running_events
 from .groups import QueueGroup, activity_of, group_queues
+from .keys import key_rows
 from .numbers import Links, delayed_note
 from .page import answer, page, record
 from .releases import outcome_numbers, release_rows
@@ -60,6 +61,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "verdict": counted(len(problems), "problem") if problems else "No problems",
         **problem_list(problems, snapshot, request.user),
         "charts": charts(history, queue, period, activity, _backlog(group, history, period)),
+        "keys": key_rows(group.parts, request.user),
         "releases": release_rows(history, queue),
         "by_name": [{"name": name, **outcome_numbers(its)} for name, its in by_name.items()],
         "silenced": snapshot.listing.silenced,

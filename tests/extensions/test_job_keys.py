@@ -1,0 +1,142 @@
+"""The options for keys, as a user's test sees them."""
+
+import pytest
+
+from postroom import Queue, Retry, Run, flow, job
+from postroom.core.consumer.choice import require_support
+from postroom.core.executor.executor import declaration_of
+from postroom.core.queues import registry
+from postroom.errors import DeclarationError, PostroomError
+
+pytestmark = pytest.mark.usefixtures("own_registry")
+
+
+def test_tenants_take_turns(postroom):
+    ran = []
+
+    @job(fair_by="tenant", rate="1/s")
+    def export(tenant: str) -> None:
+        ran.append(tenant)
+
+    export.enqueue_many([("a",)] * 4 + [("b",)] * 2 + [("c",)])
+    postroom.drain()
+    assert "".join(ran) == "abcabaa"
+
+
+def test_the_steps_of_flows_take_turns(postroom):
+    ran = []
+
+    def convert(name: str) -> None:
+        ran.append(name)
+
+    @flow(fair_by="tenant")
+    def import_files(run: Run, tenant: str, files: int) -> None:
+        run.each(convert, [tenant] * files)
+
+    import_files.enqueue("a", 20)
+    import_files.enqueue("b", 2)
+    postroom.drain()
+    assert ran[:7].count("b") == 2
+
+
+def test_higher_priorities_start_first(postroom):
+    ran = []
+
+    @job(priorities=True)
+    def export(priority: int) -> None:
+        ran.append(priority)
+
+    for priority in (-2, 0, 2, -1):
+        export.with_options(priority=priority).enqueue(priority)
+    postroom.drain()
+    assert ran == [2, 0, -1, -2]
+
+
+@pytest.mark.parametrize(("keep", "kept", "says"), [("latest", 1, "replaced"), ("first", 0, "skipped")])
+def test_a_duplicate_says_what_has_become_of_it(postroom, keep, kept, says):
+    ran = []
+
+    @job(unique_by="page", keep=keep, debounce=30)
+    def reindex(page: int, edit: int) -> None:
+        ran.append(edit)
+
+    ids = [reindex.enqueue(7, 0), reindex.with_options(delay=10).enqueue(7, 1)]
+    postroom.drain()
+    status = reindex.status(ids[1 - kept])
+    assert (ran, status.outcome) == ([kept], "dropped")
+    assert says in status.error
+
+
+def test_jobs_of_a_shared_queue_replace_only_their_own_events(postroom):
+    ran, search = [], Queue("search", limit=2, limit_by="tenant")
+
+    @job(queue=search, unique_by="page")
+    def reindex(tenant: str, page: int) -> None:
+        ran.append(("reindex", page))
+
+    @job(queue=search, unique_by="page")
+    def remove(tenant: str, page: int) -> None:
+        ran.append(("remove", page))
+
+    reindex.enqueue_many([("a", 7), ("a", 7), ("a", 8)])
+    remove.enqueue_many([("a", 7), ("a", 7)])
+    postroom.drain()
+    assert sorted(ran) == [("reindex", 7), ("reindex", 8), ("remove", 7)]
+
+
+def test_an_ordered_job_waits_as_long_as_its_retry_says(postroom):
+    ran = []
+
+    @job(order_by="account", limit=3)
+    def sync(account: int, change: str) -> None:
+        ran.append(change)
+        if change == "open" and len(ran) < 3:
+            raise Retry("status 429", after=900)
+
+    sync.enqueue_many([(7, "open"), (7, "close")])
+    postroom.drain()
+    assert ran == ["open", "open", "open", "close"]
+
+
+@pytest.mark.parametrize(
+    ("options", "says"),
+    [
+        ({"priority": 2}, "priorities=True"),
+        ({"priority": 3}, "-2 to 2"),
+        ({"priority": 0, "urgent": True}, "only one"),
+    ],
+)
+def test_a_priority_that_cannot_work_is_refused(postroom, options, says):
+    @job
+    def export() -> None: ...
+
+    with pytest.raises(PostroomError, match=says):
+        export.with_options(**options).enqueue()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_refused"),
+    [
+        ({"fair_by": "key"}, True),
+        ({"priorities": True}, True),
+        ({"unique_by": "key", "debounce": 5}, True),
+        ({"unique_by": "key", "keep": "first"}, True),
+        ({"unique_by": "key", "limit_by": "key", "limit": 2}, True),
+        ({"order_by": "key", "rate": "1/s"}, True),
+        ({"unique_by": "key", "rate": "1/s"}, False),
+        ({"limit_by": "key", "limit": 2}, False),
+        ({"order_by": "key"}, False),
+    ],
+)
+def test_rabbitmq_refuses_what_it_cannot_enforce(options, is_refused):
+    from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+
+    @job(**options)
+    def work(key: int) -> None: ...
+
+    declarations = [declaration_of(registry.assignments()["work"])]
+    if is_refused:
+        with pytest.raises(DeclarationError, match="queue 'work': .* needs SQLite or PostgreSQL.*; on RabbitMQ, "):
+            require_support(declarations, RabbitMQBroker)
+    else:
+        require_support(declarations, RabbitMQBroker)
