@@ -10,6 +10,12 @@ from postroom.errors import DeclarationError, PostroomError
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
+CONVERTED = []
+
+
+def convert(name: str) -> None:
+    CONVERTED.append(name)
+
 
 def test_tenants_take_turns(postroom):
     ran = []
@@ -24,10 +30,7 @@ def test_tenants_take_turns(postroom):
 
 
 def test_the_steps_of_flows_take_turns(postroom):
-    ran = []
-
-    def convert(name: str) -> None:
-        ran.append(name)
+    CONVERTED.clear()
 
     @flow(fair_by="tenant")
     def import_files(run: Run, tenant: str, files: int) -> None:
@@ -36,7 +39,7 @@ def test_the_steps_of_flows_take_turns(postroom):
     import_files.enqueue("a", 20)
     import_files.enqueue("b", 2)
     postroom.drain()
-    assert ran[:7].count("b") == 2
+    assert CONVERTED[:7].count("b") == 2
 
 
 def test_higher_priorities_start_first(postroom):
@@ -136,7 +139,7 @@ def test_rabbitmq_refuses_what_it_cannot_enforce(options, is_refused):
 
     declarations = [declaration_of(registry.assignments()["work"])]
     if is_refused:
-        with pytest.raises(DeclarationError, match="queue 'work': .* needs SQLite or PostgreSQL.*; on RabbitMQ, "):
+        with pytest.raises(DeclarationError, match=r"queue 'work': .* needs SQLite or PostgreSQL.*; on RabbitMQ, "):
             require_support(declarations, RabbitMQBroker)
     else:
         require_support(declarations, RabbitMQBroker)

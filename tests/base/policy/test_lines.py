@@ -92,9 +92,9 @@ class World:
         throttle, key = self.rules.throttle, self.events[number]["key"]
         running = [other for other in self.holders if other not in self.duplicates]
         has_own_limit = throttle is not None and throttle.unique
-        if (self.rules.ordered or self.rules.unique) and not has_own_limit:
-            if any(self.published[other]["key"] == key for other in running):
-                return "key"
+        is_key_running = any(self.published[other]["key"] == key for other in running)
+        if (self.rules.ordered or self.rules.unique) and not has_own_limit and is_key_running:
+            return "key"
         if self.rules.ordered and any(
             other < number and headers["key"] == key for other, headers in self.events.items()
         ):

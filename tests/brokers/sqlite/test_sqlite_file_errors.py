@@ -169,7 +169,7 @@ def _newer(path: Path) -> None:
 def _damaged(path: Path) -> None:
     connect(os.fspath(path), time.monotonic() + 5).close()
     content = bytearray(path.read_bytes())
-    content[200:4000] = b"\xff" * 3800
+    content[200:4096] = b"\xff" * 3896
     path.write_bytes(content)
 
 

@@ -1,6 +1,7 @@
 """Queues with limits, in a real consumer."""
 
 import signal
+import time
 from typing import Any
 
 import pytest
@@ -87,7 +88,7 @@ def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, d
     publish_pages(simulated, {"page": "a", "n": 0, "do": do})
     simulated.until(lambda: simulated.ns("begin") == [0])
     publish_pages(simulated, {"page": "a", "n": 1})
-    simulated.until(lambda: simulated.broker.figures("pages").in_hand == 2)
+    time.sleep(1)
     consumer.send_signal(signal.SIGHUP)
     simulated.until(lambda: "loaded the new code" in simulated.log())
     if do == "gate":

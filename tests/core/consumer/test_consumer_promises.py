@@ -63,6 +63,9 @@ def test_the_attempts_of_an_ordered_event_are_counted_across_consumers(simulated
         consumer = simulated.consumer("--queue", "ordered", app=APP)
         time.sleep(5)
         assert simulated.stop(consumer) == 0
+        found = simulated.broker.find("ordered", simulated.broker.peek("ordered", 1)[0].id)
+        assert found.state == "delayed"
+        time.sleep(found.due)
     assert [effect["attempt"] for effect in simulated.effects("begin")] == [1, 2], "the next consumer counts on"
 
 

@@ -223,9 +223,9 @@ def test_an_event_is_cancelled_that_waits_for_another_of_its_key(stage: Stage) -
     assert ends(stage, "a") == [0, 1, 3]
 
 
-def test_the_log_shows_the_shortened_delay_of_a_retry_in_place(simulated: SimulatedStage) -> None:
+def test_a_retry_in_place_waits_as_long_as_it_says(simulated: SimulatedStage) -> None:
     simulated.broker.declare("ordered", keys=True)
     publish(simulated, "ordered", "a", {"do": "snooze for long", "seconds": 900})
     simulated.consumer("--queue", "ordered", app=APP)
     simulated.until(lambda: "runs again in" in simulated.log())
-    assert "runs again in 600 s" in simulated.log()
+    assert "runs again in 900 s" in simulated.log()

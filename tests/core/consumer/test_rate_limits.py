@@ -92,8 +92,14 @@ def test_a_customer_with_very_many_leaves_room_for_others(clock: Clock) -> None:
     its = RateLimits(Throttle(at_once=1, by_key=True))
     waiting = [event("7") for _ in range(250)] + [event("8")]
     put_off = its.to_postpone(waiting, None, 4)
-    assert len(put_off) == 250 - rate_limits.SHARE
+    assert len(put_off) == 250 - rate_limits.MAX_SHARE
     assert {seconds <= 2 for _, seconds in put_off} == {True}
+
+
+def test_several_busy_customers_leave_room_for_others(clock: Clock) -> None:
+    waiting = [event(str(number % 4)) for number in range(rate_limits.MAX_PREFETCH)]
+    put_off = RateLimits(Throttle(at_once=1, by_key=True)).to_postpone(waiting, None, 20)
+    assert len(waiting) - len(put_off) < rate_limits.CROWDED
 
 
 def test_a_customer_with_very_many_does_not_leave_the_queue_idle(clock: Clock) -> None:

@@ -15,7 +15,8 @@ from functools import cache
 from postroom import Retry
 from postroom.base.policy.report import Running, WorkerReport
 from postroom.base.wire import headers as h
-from postroom.brokers.memory import MemorySession, QueuedEvent, copied
+from postroom.brokers.memory import MemorySession, copied
+from postroom.brokers.memory_lines import QueuedEvent
 from postroom.core.consumer.inline import InlineConsumer
 from postroom.core.consumer.log import Log
 from postroom.core.executor.executor import declaration_of
@@ -63,16 +64,17 @@ class Network:
         return sorted(found, key=lambda each: each.event.place[1])
 
     def _deliverable(self, name):
-        """Returns the copies, and the events that the broker gives to as many sessions, of which each takes one."""
-        queue, sessions, taken = self.broker.queue(name), list(self.broker.sessions), []
-        ready = list(queue.ready)
-        for _ in ready:
-            self.broker.sessions.append(session := Session(self.broker, None, None))
-            session.subscribe(name, 1)
-            session._take(name, queue)
-            taken += session.held[name].values()
-        queue.ready, self.broker.sessions[:] = ready, sessions
-        return [event for event in ready if event in taken or event in self._copies]
+        """Returns the copies, the events without a key, and the first event of each key that no session holds."""
+        busy = {
+            h.key(event.message.headers) for session in self.broker.sessions for event in session.held[name].values()
+        }
+        deliverable = []
+        for event in self.broker.queue(name).ready:
+            key = h.key(event.message.headers)
+            if key is None or key not in busy or event in self._copies:
+                deliverable.append(event)
+            busy.add(key)
+        return deliverable
 
     def waiting(self):
         """Returns all events that are ready or delayed."""
@@ -128,10 +130,6 @@ class WatchedSession(Session):
             for queue, running in ((its.queue, Running(its.message.id, 0.0, None, 0)) for its in deliveries)
         ]
 
-    async def note(self, delivery, headers):
-        self._loop.call_soon(self.consumer.stop_if_retrying)
-        return await super().note(delivery, headers)
-
     async def bury(self, delivery, headers):
         """Fails during an outage, which then ends."""
         world = self.consumer.world
@@ -144,14 +142,28 @@ class WatchedSession(Session):
 
     def _reconnect(self, delivery):
         self.consumer.world.journal.actor.offline = False
-        event = super()._release(delivery)
+        event = super().delete(delivery.queue, delivery.tag)
         event.returns += 1
         self._listener.regained()
         self._listener.delivered([self.hand_out(delivery.queue, event)])
 
-    def _release(self, delivery):
+    async def reschedule(self, delivery, headers, delay):
+        """Leaves a retry in place to the next consumer, which comes when the retry is due."""
+        if h.KEY not in headers or delivery.tag not in self.held[delivery.queue]:
+            return await super().reschedule(delivery, headers, delay)
+        self.held[delivery.queue][delivery.tag].message = copied(delivery.message, headers)
+        self.consumer.world.network.hold_up(self.consumer.offer, delay)
+        self._return(delivery.queue, delivery.tag)
+        return True
+
+    def delete(self, queue, tag):
         self._loop.call_soon(os._exit, 0)
-        return super()._release(delivery)
+        return super().delete(queue, tag)
+
+    def _return(self, queue, tag):
+        if self._subscriptions:  # otherwise its process has ended already
+            self._loop.call_soon(os._exit, 0)
+        super()._return(queue, tag)
 
 
 class WatchedConsumer(InlineConsumer):
@@ -174,13 +186,6 @@ class WatchedConsumer(InlineConsumer):
     def stop_worker(self):
         for report in self.reports.values():
             report.runner.stopping.set()
-
-    def stop_if_retrying(self):
-        """Leaves a retry in place to the next consumer, which comes when the retry is due."""
-        order = self.deliveries.queues[self.offer.queue].order
-        for event in order.retrying if order is not None else ():
-            self.world.network.hold_up(self.offer, event.verdict.delay)
-            self.stop()
 
     def consume(self, queue, events):
         def execute():
