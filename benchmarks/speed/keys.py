@@ -100,7 +100,7 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
             for name, source in checkouts.items():
                 with scene(broker) as here:
                     site = Site(here, options, source)
-                    site.enqueue(count, keys, seconds)
+                    site.enqueue(count if options else 3 * count, keys, seconds)
                     site.consumer()
                     rates[name] = round(site.rate())
             progress(f"{shape}, {job}: {rates}")

@@ -176,7 +176,8 @@ class KeyedSubscription:
         """Reports events that the session has acknowledged, buried or replaced by a copy."""
         self._held.difference_update(numbers)
         self._deleted.update(numbers)
-        self.look(0.0 if self._is_running_low() else MAX_DELAY)
+        if self.due > time.monotonic():
+            self.look(0.0 if self._is_running_low() else MAX_DELAY)
 
     def returned(self, numbers: Collection[int]) -> None:
         """Reports events that the session has given back."""

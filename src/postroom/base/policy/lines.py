@@ -28,7 +28,7 @@ from msgspec import Struct, msgpack
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
-from .key_rules import QUEUE, KeyRules, LinePath, Uniqueness, unique_key
+from .key_rules import QUEUE, TENANT, KeyRules, LinePath, Uniqueness, unique_key
 from .line_rows import (
     FORMAT,
     HEAD,
@@ -283,13 +283,17 @@ class Lines:
 
     def load(self, holder: int, without: Collection[int] = ()) -> int:
         """Returns how many of a session's events can run at the same time, if those in ``without`` have ended."""
-        paths = Counter(held.path for number, held in self.hand(holder).items() if number not in without)
-        paths.pop((DUPLICATES,), None)
-        groups: Counter[LinePath | None] = Counter()
-        for path, count in paths.items():
-            groups[self._followed_path(path)] += count
-        limit = self._limits[self.rules.followed_level or QUEUE][0] or groups.total()
-        return sum(count if path is None else min(count, limit) for path, count in groups.items())
+        hand = self.hand(holder)
+        paths = [held.path for number, held in hand.items() if number not in without and held.path != (DUPLICATES,)]
+        level = self.rules.followed_level
+        if level is None or not (limit := self._limits[level][0]):
+            return len(paths)
+        if level == QUEUE:
+            return min(len(paths), limit)
+        depth = 0 if level == TENANT else -1
+        counts = Counter([path[depth] for path in paths if path])
+        surplus = sum(count - limit for name, count in counts.items() if count > limit and name[:1] == level)
+        return len(paths) - surplus
 
     def _followed_path(self, path: LinePath) -> LinePath | None:
         """Returns the beginning of a path, up to the line that may have followers."""

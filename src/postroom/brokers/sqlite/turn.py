@@ -72,6 +72,7 @@ class Turn:
         self._session = registration.id
         self._done: list[int] = []
         self._back: list[int] = []
+        self._deleted: dict[str, list[int]] = {}  # the events that have left queues with lines
         self._replies: list[tuple[str, str, float, Reply]] = []
         self._returned: set[int] = set()  # queues that may have ready events again
         self.subscribed = False
@@ -88,6 +89,7 @@ class Turn:
         if not registered:
             raise Lost
         results = [command.act(self) for command in commands]
+        self.reports += [(queue, methodcaller("deleted", seqs)) for queue, seqs in self._deleted.items()]
         if self._replies:
             replies.insert(self._connection, self._replies)
             self.to_wake += [([caller], wake.ANYTHING) for caller in {caller for caller, *_ in self._replies}]
@@ -266,7 +268,7 @@ class Turn:
         subscription = self.subscriptions[queue]
         subscription.let_go(seqs)
         if subscription.demand is not None:
-            self.reports.append((queue, methodcaller("deleted", seqs)))
+            self._deleted.setdefault(queue, []).extend(seqs)
         elif subscription.ordered:
             self.came_back([subscription.id], urgent=False)
 

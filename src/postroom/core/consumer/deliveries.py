@@ -273,8 +273,8 @@ class Deliveries:
         if len(delivery.message.body) > most:
             self.settlement.too_large(event, most)
             return
-        returned = (delivery.returns or delivery.message.headers) and not queue.declaration.policy.records_starts
-        if returned and self._divert_suspect(event, queue):
+        may_be_suspect = delivery.returns or h.marked(delivery.message.headers) or queue.suspects.is_remembered(event)
+        if may_be_suspect and not queue.declaration.policy.records_starts and self._divert_suspect(event, queue):
             return
         if queue.after_outage and delivery.returns == 0:
             queue.after_outage = False

@@ -182,7 +182,7 @@ class Log:
 
     def replaced(self, event: Delivery, reason: str) -> None:
         """Records that ``unique_by`` dropped the event in favour of another with the same key."""
-        self._not_consumed(event, 0.0, "dropped", reason)
+        self._not_consumed(event, 0.0, "dropped", reason, final=Outcome.DROPPED)
         self._write(logging.DEBUG, event, "is dropped: %s", reason)
 
     def interrupted(self, events: Sequence[Delivery], why: str, seconds: float | None = None) -> None:

@@ -219,7 +219,8 @@ class QueueState:
         elif self.has_lines:
             # What waits here is ahead of other tenants and priorities, and would use up a rate before it starts.
             has_rate = declared.throttle is not None and declared.throttle.interval > 0
-            wanted = slots + len(self.orphans) + (0 if has_rate else 2 * prefetch.ahead(self.timing.mean, slots))
+            ahead = 0 if has_rate else min(prefetch.MAX_HELD, 2 * prefetch.ahead(self.timing.mean, slots))
+            wanted = slots + ahead + len(self.orphans)
         elif self.throttling is not None:
             wanted = self.throttling.prefetch(slots)
         elif self.is_batch:

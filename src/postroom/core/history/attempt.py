@@ -51,9 +51,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     ``step``, ``ending`` and ``timeline`` are those of a flow's ``StepReport``. The last attempt of a step is
     ``failed`` too if the flow's function gets the failure.
 
-    ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled, or because it was a
-    request that failed, and of a job that a flow has given up. Whoever cancels a waiting event records that as such
-    an attempt.
+    ``final`` is the ``Outcome`` of an event that counts as ``dropped`` because it was cancelled or replaced, or
+    because it was a request that failed, and of a job that a flow has given up. Whoever cancels a waiting event
+    records that as such an attempt.
     """
 
     queue: str

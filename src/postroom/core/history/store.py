@@ -300,7 +300,7 @@ def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
 
 def _concealed_error(attempt: RecordedAttempt) -> str:
     """Returns the part of an attempt's error that cannot quote the payload."""
-    if attempt.outcome == "interrupted" or attempt.final == Outcome.CANCELLED:  # Postroom has written it.
+    if attempt.outcome == "interrupted" or attempt.final in (Outcome.CANCELLED, Outcome.DROPPED):  # Postroom's words
         return attempt.error
     info = ErrorInfo.from_stored(attempt.error)
     is_exception = attempt.outcome in ("failed", "buried") and _EXCEPTION.fullmatch(info.type)
