@@ -23,7 +23,7 @@ SOAKS = {
     "bad-network": "blocks, cuts, delays and splits connections to RabbitMQ, in each direction",
     "order": "checks the order of 200 keys while 4 consumers are killed, and how much faster they are than one",
     "supervised-kill": "kills a process of twelve queues under supervisord each second, and restarts the whole group",
-    "releases": "upgrades under a released consumer, and runs released programs (rows: upgrade, programs)",
+    "releases": "upgrades under a released consumer, and runs released programs (rows: upgrade, keys, programs)",
     "reload": "saves the code 50 times under steady load, in postroom run --reload",
     "schedules": "publishes periodic events from three consumers that are killed at random",
     "limits": "checks a rate and a limit for each customer while 4 consumers are killed",

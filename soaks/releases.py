@@ -2,6 +2,8 @@
 
 - ``upgrade``: Postroom's files are replaced under a running consumer of the latest release. It must go on consuming
   and alerting, exit cleanly when it needs a new executor, and lose nothing.
+- ``keys``: consumers of 0.4 and of this source take over from each other, and back, under a backlog. Every event runs
+  once, in its order and within its limit.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
   except for the expected log lines in ``REWORDED``. Test files that cannot be imported because they use private names
   are counted apart.
@@ -14,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -26,7 +29,11 @@ from testbed.scene import ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
 RELEASES = ("9828227", "ad953c2", "92c4fb24")
-ROWS = ("upgrade", "programs")
+WITHOUT_LINES = "26e77323"
+ROWS = ("upgrade", "keys", "programs")
+KEYED_APP = "soaks.apps.keyed_deploy"
+KEYED_EVENTS = 150
+"""How many events each queue gets from each of the three consumers' releases."""
 EVENTS = 100
 """How many events are published in each of the three phases of an upgrade."""
 FIRST_ALERT = 240.0
@@ -48,13 +55,46 @@ REWORDED = {
 def run(short: bool = False, row: str | None = None) -> Result:
     """The short form is the upgrade, without the wait for an alert."""
     result = Result("releases")
-    if row != "programs":
+    if row in (None, "upgrade"):
         with scene("sqlite") as here, _webhook() as (url, alerts):
             _upgrade(here, url, None if short else alerts, result)
-    for release in RELEASES if row != "upgrade" and not short else ():
+    for broker in ("sqlite", "postgresql") if row == "keys" or (row is None and not short) else ():
+        with scene(broker) as here:
+            _deploy_with_keys(here, broker, result)
+    for release in RELEASES if row in (None, "programs") and not short else ():
         with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
             _programs(release, _export(release, Path(folder)), result)
     return result
+
+
+def _deploy_with_keys(here: Scene, broker: str, result: Result) -> None:
+    old = {"PYTHONPATH": f"{_export(WITHOUT_LINES, here.folder / 'old') / 'src'}:{ROOT}"}
+    previous = None
+    for phase, code in enumerate((old, {}, old)):
+        numbers = str(phase * KEYED_EVENTS), str((phase + 1) * KEYED_EVENTS)
+        here.start("-m", KEYED_APP, *numbers, **code).wait(PATIENCE)
+        consumer = here.consumer(KEYED_APP, CODE=str(phase), **code)
+        until(lambda phase=phase: here.log().count("consuming") > phase, PATIENCE)
+        time.sleep(0.5)
+        if previous is not None:
+            here.stop([previous])
+        until(lambda phase=phase: any(line.endswith(f" {phase}") for line in here.effects()), PATIENCE)
+        previous = consumer
+    until(lambda: len(here.effects()) >= 6 * KEYED_EVENTS, PATIENCE)
+    runs = sorted(
+        (float(began), float(ended), queue, key, int(number), code)
+        for queue, key, number, began, ended, code in map(str.split, here.effects())
+    )
+    latest: dict[tuple[str, str], tuple[float, int]] = {}
+    faults = 0
+    for began, ended, queue, key, number, _ in runs:
+        previous_end, previous_number = latest.get((queue, key), (0.0, -1))
+        faults += began < previous_end or (queue == "ordered" and number <= previous_number)
+        latest[queue, key] = ended, number
+    distinct = len({(queue, number) for _, _, queue, _, number, _ in runs})
+    result.at_most(f"{broker}_out_of_order_or_overlapping", faults, 0)
+    result.at_most(f"{broker}_lost_or_repeated", abs(6 * KEYED_EVENTS - distinct) + len(runs) - distinct, 0)
+    result.at_least(f"{broker}_consumers_that_worked", len({run[-1] for run in runs}), 3)
 
 
 def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Result) -> None:

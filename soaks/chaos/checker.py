@@ -198,7 +198,7 @@ def search(round: Round) -> Findings:
     for event in round.events:
         if (found := round.state.found.get(event.id)) is None:
             continue
-        is_indexed = event.workload.search_by and event.id in (round.state.recorded or {})
+        is_indexed = event.workload.search_by and event.runs and event.id in (round.state.recorded or {})
         may_be_erased = any(removal.call.action == "erase" for removal in event.removals)
         if others := set(found) - {event.id}:
             yield f"a search for its order has found {sorted(others)}", [event]

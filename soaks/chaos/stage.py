@@ -264,14 +264,14 @@ class Stage(ExitStack):
         """Counts rows in the broker's tables directly, because commands do not show those that are hidden.
         The schedule may publish until its consumer stops, so its events are left out."""
         if self.plan.broker == "postgresql":
-            count = f"SELECT count(*) FROM postroom.{{}} WHERE lane <> '{SCHEDULED}'"
+            count = f"SELECT count(*) FROM postroom.{{}} WHERE lane <> '{SCHEDULED}' AND right(lane, 6) <> '#lines'"
             return {
                 each: self.server.value(count.format(each), self.name) for each in ("events", "delayed", "claims")
             }
         if self.plan.broker == "sqlite":
             with closing(sqlite3.connect(self._scene.database, timeout=PATIENCE)) as file:
                 scheduled = "SELECT id FROM queues WHERE name = ?"
-                count = f"SELECT count(*) FROM events WHERE seq > 0 AND queue NOT IN ({scheduled})"
+                count = f"SELECT count(*) FROM events WHERE seq > 0 AND queue > 0 AND queue NOT IN ({scheduled})"
                 ((events,),) = file.execute(count, [SCHEDULED])
                 damage = [line for (line,) in file.execute("PRAGMA integrity_check") if line != "ok"]
             return {"events": events, "the report of integrity_check": len(damage)}

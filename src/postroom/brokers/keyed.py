@@ -150,6 +150,11 @@ class KeyedSubscription:
         self._reconciled_at = -math.inf
         self._has_set_timer = False
 
+    @property
+    def is_drained(self) -> bool:
+        """Whether the last round has left no event waiting or held."""
+        return self._lines is not None and not self.backlog.waiting and not self._lines.head.holders
+
     # What the session reports, once the broker has stored it
 
     def change(self, prefetch: int, demand: KeyDemand) -> None:

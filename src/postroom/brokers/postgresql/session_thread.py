@@ -3,6 +3,7 @@ Between turns it waits for a command from the loop, a notification, or the next 
 other processes' changes."""
 
 import asyncio
+import logging
 import math
 import random
 import time
@@ -35,6 +36,8 @@ from .namespace import lock_number
 from .schema import DECLARE
 from .sweep import Sweep
 from .turn import Change, Claim, Subscription, Turn
+
+log = logging.getLogger("postroom.postgresql")
 
 POLL_INTERVAL: Final = 1.0
 FAST_POLL_INTERVAL: Final = 0.1
@@ -77,6 +80,7 @@ class PostgreSQLThread(SessionThread):
         self._keys_from = 0.0
         self._snapshot: str | None = None  # of the last poll
         self._sweep = Sweep()
+        self._incomplete: dict[str, object] = {}  # the states of the lines that the last sweep has doubted
         self._flood = Flood()
         self._phase = random.uniform(0, FAST_POLL_INTERVAL)  # Sessions take turns instead of polling together.
         self._subscriptions: dict[str, Subscription] = {}
@@ -367,13 +371,27 @@ class PostgreSQLThread(SessionThread):
         first = [each for each in self._subscriptions.values() if each.prefetch and each.rank == 0]
         if not first:
             return
-        # The position of a queue with lines stays before all its events.
-        names = [name for subscription in first if subscription.demand is None for name in subscription.lanes]
-        for lane in self._sweep.run(connection, names):
+        # The position of a queue with lines stays before all its events, so the sweep finds any that is there.
+        swept = [each for each in first if each.queue not in self.keyed or self.keyed[each.queue].is_drained]
+        ready = self._sweep.run(connection, [name for subscription in swept for name in subscription.lanes])
+        for lane in ready:
             known = self._subscriptions[queue_of(lane)].lanes[lane]
             if known.empty:
                 known.empty = False
                 connection.notify(lane)
+        self._rebuild_incomplete_lines({queue_of(lane) for lane in ready} & self.keyed.keys())
+
+    def _rebuild_incomplete_lines(self, queues: set[str]) -> None:
+        """Takes the queues that have events although their lines are empty. If nothing has changed since the previous
+        sweep found that too, the lines have missed these events."""
+        previous, self._incomplete = self._incomplete, {queue: self.keyed[queue].seen for queue in queues}
+        for queue, seen in self._incomplete.items():
+            if previous.get(queue) == seen:
+                log.warning(
+                    "events of %s were in none of its lines, as after a partial restore; they are ready again", queue
+                )
+                self.keyed[queue].store.discard()
+            self.keyed[queue].arrived()
 
     def _read_changes(self, connection: Connection, now: float) -> None:
         """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
