@@ -22,6 +22,7 @@ from postroom.base.policy.key_backlog import backlog_of
 from postroom.base.policy.line_rows import Row, decode_head
 from postroom.base.policy.lines import DUPLICATES, Arrival, Claimed, Lines, Taken
 from postroom.base.policy.report import KeyBacklog
+from postroom.base.wire.message import Headers
 
 from .session import Delivery, KeyDemand
 
@@ -67,6 +68,8 @@ class LineStore(ABC):
     may raise Conflict, or the errors of the broker's driver."""
 
     holder: int
+    retry_check = 3.0
+    """See ``Lines``."""
     reconcile_interval = RECONCILE_INTERVAL
     """The least seconds between two calls of ``claims`` for sessions that may no longer report."""
 
@@ -85,7 +88,7 @@ class LineStore(ABC):
     def timers(self, since: float, most: int) -> list[tuple[str, float]]: ...
 
     @abstractmethod
-    def existing(self, numbers: Collection[int]) -> set[int]: ...
+    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]: ...
 
     @abstractmethod
     def claims(self) -> list[Claimed]:
@@ -259,7 +262,7 @@ class KeyedSubscription:
             return None
         lines = cached if standing.version == self._version else None
         if lines is None and (head := decode_head(standing.head)) is not None:
-            lines = Lines(self.store, rules, head)
+            lines = Lines(self.store, rules, head, self.store.retry_check)
         if lines is not None:
             # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
             has_other_rules = lines.head.rules != rules and holder == max(standing.subscribers, default=None)
@@ -268,7 +271,7 @@ class KeyedSubscription:
                 lines = None
         if lines is None and holder not in standing.subscribers:
             return None
-        lines = lines or Lines(self.store, rules, None)
+        lines = lines or Lines(self.store, rules, None, self.store.retry_check)
         lines.begin(standing.now)
         if lines.is_new:
             lines.inherit(self.store.claims())

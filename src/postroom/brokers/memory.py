@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, 
 from concurrent.futures import Future
 from functools import partial
 from itertools import count
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from queue import Empty
 from queue import Queue as ThreadQueue
 from typing import Any
@@ -243,6 +243,9 @@ class MemoryBroker(Broker):
             deleted = [event.message for event in (*state.ready, *state.delayed) if which(event.message)]
             for events in (state.ready, state.delayed):
                 events[:] = [event for event in events if not which(event.message)]
+            if any(h.NOT_BEFORE in message.headers for message in deleted):  # its key must not wait for the retry
+                state.lines.clear()
+                self.wake()
         on_deleted(deleted)
         return len(deleted)
 
@@ -265,8 +268,13 @@ class MemoryBroker(Broker):
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         with self.lock:
-            first = self.queue(queue).delayed[:limit]
-            return [(event.since - self.clock(), copied(event.message)) for event in first]
+            delayed = [(event.since - self.clock(), event) for event in self.queue(queue).delayed[:limit]]
+            first = sorted(delayed + self._retrying_in_place(queue), key=itemgetter(0))[:limit]
+            return [(due, copied(event.message)) for due, event in first]
+
+    def _retrying_in_place(self, queue: str) -> list[tuple[float, QueuedEvent]]:
+        dues = ((found_ready(event.message, self.clock()).due, event) for event in self.queue(queue).ready)
+        return [(due, event) for due, event in dues if due]
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         with self.lock:
@@ -275,8 +283,12 @@ class MemoryBroker(Broker):
             for event in chosen:
                 event.since = self.clock()
             delayed.sort(key=attrgetter("since"))
+            in_place = [event for _, event in self._retrying_in_place(queue) if which(copied(event.message))]
+            for event in in_place:
+                event.message.headers[h.NOT_BEFORE] = 0
+                self.queue(queue).lines.clear()
         self.wake()
-        return len(chosen)
+        return len(chosen) + len(in_place)
 
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
         with self.lock:

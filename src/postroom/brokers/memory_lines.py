@@ -1,6 +1,7 @@
 """The lines of a queue in the in-memory broker."""
 
 import heapq
+import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import count
@@ -10,7 +11,7 @@ from msgspec import Struct
 
 from postroom.base.policy.line_rows import HEAD, Row
 from postroom.base.policy.lines import Arrival, Claimed, Taken
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Headers, Message
 
 from .keyed import LineStore, Standing
 from .session import Delivery
@@ -62,6 +63,7 @@ class MemoryLines(LineStore):
     session the holder of an event, and ``wake`` wakes all sessions."""
 
     reconcile_interval = 0.0
+    retry_check = math.inf  # a test's clock would stop at each check, so the broker discards the lines instead
 
     def __init__(
         self,
@@ -93,9 +95,12 @@ class MemoryLines(LineStore):
         timers = ((row.timer, row.key) for row in self._view.lines.rows.values() if row.timer is not None)
         return [(key, timer) for timer, key in heapq.nsmallest(most, timers)]
 
-    def existing(self, numbers: Collection[int]) -> set[int]:
-        held = {event.number for events in self._view.held.values() for event in events}
-        return {number for number in numbers if number in held or self._index_of(number) is not None}
+    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
+        events = {event.number: event for events in self._view.held.values() for event in events}
+        events |= {
+            number: self._view.ready[index] for number in numbers if (index := self._index_of(number)) is not None
+        }
+        return {number: events[number].message.headers for number in numbers if number in events}
 
     def claims(self) -> list[Claimed]:
         return [

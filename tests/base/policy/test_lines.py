@@ -45,7 +45,7 @@ class World:
         return [(key, timer) for timer, key in timers[:most]]
 
     def existing(self, numbers):
-        return self.events.keys() & numbers
+        return {number: self.events[number] for number in numbers if number in self.events}
 
     def publish(self):
         key = self.chance.randrange(6)
@@ -187,9 +187,13 @@ def test_every_event_ends_within_its_rules_and_leaves_nothing_behind(seeds):
         world.take_all_that_may_start(1)
         assert not world.events, seed
         head = decode_head(world.rows.pop(HEAD).state)
-        assert (world.rows, head.root.count, head.deferred, head.behind_retries, head.busiest) == ({}, 0, 0, 0, {}), (
-            seed
-        )
+        assert (world.rows, head.root.count, sum(head.deferrals.values()), head.behind_retries, head.busiest) == (
+            {},
+            0,
+            0,
+            0,
+            {},
+        ), seed
         uniqueness = world.rules.unique.get("")
         if uniqueness is None:
             assert not world.duplicates, seed

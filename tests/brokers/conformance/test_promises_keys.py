@@ -177,9 +177,26 @@ def test_an_ordered_retry_holds_its_key_back_in_any_consumer(site, broker, queue
     after = subscribed(site, queue, 10, ORDERED)
     assert ids(consume(after, queue, 1)) == [sent[2].id]
     assert settled(after, queue, 2) == []
-    assert after.key_backlog(queue).behind_retries == 2
+    assert after.key_backlog(queue).behind_retries == 1
     found = broker.find(queue, failed.message.id)
     assert (found.state, found.message.headers[h.ATTEMPTS]) == (EventState.DELAYED, 1)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("action", ["cancel", "retry"])
+def test_an_operator_can_release_a_key_that_awaits_a_retry(site, broker, queue, action):
+    broker.publish(queue, sent := events(h.KEY, "aa"), 0, 30)
+    consumer = subscribed(site, queue, 1, ORDERED)
+    (failed,) = consumer.next(queue, 1)
+    headers = h.rescheduled(failed.message.headers, attempts=1, not_before=time.time() + 3600)
+    assert consumer.reschedule(failed, headers, 3600)
+    assert settled(consumer, queue, 2) == []
+    assert [event.id for _, event in broker.peek_delayed(queue, 10)] == [sent[0].id]
+    if action == "cancel":
+        assert broker.cancel(queue, sent.pop(0).id, running=False) is CancelOutcome.CANCELLED
+    else:
+        assert broker.make_due(queue, lambda event: True) == 1
+    assert ids(consume(consumer, queue, len(sent))) == ids(sent)
 
 
 def test_a_purge_leaves_the_held_events_and_their_limit(site, broker, queue):

@@ -369,7 +369,8 @@ def test_an_annotation_that_names_nothing() -> None:
         ({"keep": "first"}, "give unique_by= too"),
         ({"unique_by": "account", "keep": "last"}, 'give "latest" or "first"'),
         ({"unique_by": "account", "debounce": "5s"}, "give seconds or a timedelta"),
-        ({"unique_by": "account", "debounce": 5, "debounce_max": 2}, "give a debounce of at most 2 s"),
+        ({"unique_by": "account", "debounce": 5, "debounce_max": 2}, "needs a debounce of at most 2 s"),
+        ({"order_by": "account", "priorities": True}, "leave out priorities"),
     ],
 )
 def test_limits_that_cannot_work(options: Any, says: str) -> None:

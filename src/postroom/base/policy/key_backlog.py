@@ -3,7 +3,7 @@
 import math
 
 from .key_rules import ORDER, QUEUE
-from .line_rows import KeyState
+from .line_rows import Deferral, KeyState
 from .lines import Lines
 from .report import BusyKey, KeyBacklog, KeyWait
 
@@ -13,7 +13,9 @@ def backlog_of(lines: Lines) -> KeyBacklog:
     head = lines.head
     busiest = [_busy_key(lines, name, state) for name, state in head.busiest.items()]
     has_timer = head.root.count > 0 and lines.next_timer < math.inf
-    return KeyBacklog(head.root.count + head.duplicates, head.deferred, head.behind_retries, has_timer, busiest)
+    debounced, retrying = (head.deferrals.get(deferral, 0) for deferral in (Deferral.DEBOUNCE, Deferral.RETRY))
+    behind_retries = max(0, head.behind_retries - retrying)
+    return KeyBacklog(head.root.count + head.duplicates, debounced, retrying, behind_retries, has_timer, busiest)
 
 
 def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:

@@ -10,6 +10,8 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec import DecodeError, Struct, field, msgpack
 
+from postroom.base.wire.message import Headers
+
 from .key_rules import QUEUE, Keep, KeyRules, LinePath, UniqueKey
 
 FORMAT: Final = 1
@@ -72,6 +74,8 @@ class Line(Struct, array_like=True):
     deferral: Deferral | None = None
     deferred_until: float = 0.0
     kept: Kept | None = None
+    retrying: int = 0
+    """The event whose retry defers the line."""
 
     @property
     def closed_until(self) -> float:
@@ -103,8 +107,8 @@ class Head(Struct, array_like=True):
     idle: set[int] = set()
     """The sessions that have a free slot."""
     duplicates: int = 0
-    deferred: int = 0
-    """How many lines have a ``deferral``."""
+    deferrals: dict[Deferral, int] = {}
+    """How many lines have each ``deferral``."""
     behind_retries: int = 0
     """How many events wait in lines that await a retry."""
     inherited: set[int] = set()
@@ -144,8 +148,8 @@ class RowSource(Protocol):
     def timers(self, since: float, most: int) -> list[tuple[str, float]]:
         """Returns the keys and timers of the rows with the earliest timers from ``since`` on, in order."""
 
-    def existing(self, numbers: Collection[int]) -> set[int]:
-        """Returns those of these events that have not been deleted."""
+    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
+        """Returns the headers of those of these events that have not been deleted."""
 
 
 def decode_head(state: bytes | None) -> Head | None:

@@ -52,6 +52,7 @@ START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without de
 MAX_TIMERS: Final = 500  # that one call of ``wake`` handles
 MAX_SKIPPED: Final = 5000  # cancelled events that one call of ``take`` passes
 MAX_BUSIEST: Final = 10
+MAX_RETRY_CHECKS: Final = 200  # in a second
 
 DUPLICATES: Final = "d"
 """The line of the events that ``unique_by`` has discarded. It has no parent. A consumer records their ending."""
@@ -98,9 +99,11 @@ class Lines:
     """The lines of one queue. Call ``begin``, then any other methods, and then store the result of ``changes``
     atomically. The object stays valid for the next round unless somebody else has stored changes meanwhile.
 
-    Without a stored ``head``, the lines begin empty."""
+    Without a stored ``head``, the lines begin empty. A line that awaits a retry checks each ``retry_check`` seconds
+    whether somebody has cancelled that event, or has made it due."""
 
-    def __init__(self, source: RowSource, rules: KeyRules, head: Head | None) -> None:
+    def __init__(self, source: RowSource, rules: KeyRules, head: Head | None, retry_check: float = math.inf) -> None:
+        self._retry_check = retry_check
         self.rules = rules
         self.head = Head(FORMAT, rules) if head is None else head
         self.now = 0.0
@@ -169,7 +172,7 @@ class Lines:
         self._append(name, h.priority(headers), arrival.number)
         self._count(path, 1)
         if h.NOT_BEFORE in headers and self.rules.retries_in_place(headers):
-            self._defer(name, Deferral.RETRY, h.moment(headers, h.NOT_BEFORE) or 0.0)
+            self._await_retry(name, arrival.number, h.moment(headers, h.NOT_BEFORE) or 0.0)
         self._offer(name)
 
     def _settle_rivalry(self, arrival: Arrival, name: str, uniqueness: Uniqueness) -> bool:
@@ -225,8 +228,15 @@ class Lines:
         due = [name for name, timer in timers[:MAX_TIMERS] if timer <= self.now]
         self.head.next_timer = timers[len(due)][1] if len(timers) > len(due) else math.inf
         self._rows.load(due)
+        self._check_retries([line for line in map(self._line, due) if line.deferral is Deferral.RETRY])
         for name in due:
             self._offer(name)
+
+    def _check_retries(self, lines: list[Line]) -> None:
+        existing = self._source.existing([line.retrying for line in lines]) if lines else {}
+        for line in lines:
+            if line.retrying not in existing or existing[line.retrying].get(h.NOT_BEFORE) == 0:
+                self._end_deferral(line)
 
     @property
     def is_startable(self) -> bool:
@@ -358,7 +368,7 @@ class Lines:
             self._check_existence([entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int)])
 
     def _check_existence(self, numbers: list[int]) -> None:
-        existing = self._source.existing(numbers) if numbers else set()
+        existing = self._source.existing(numbers) if numbers else {}
         self._exists.update((number, number in existing) for number in numbers)
 
     def _start(self, holder: int, path: LinePath) -> None:
@@ -400,7 +410,7 @@ class Lines:
         front.insert(sum(1 for _ in earlier), number)
         self._count(held.path, 1)
         if delay > 0 and name:
-            self._defer(name, Deferral.RETRY, self.now + delay)
+            self._await_retry(name, number, self.now + delay)
         self._offer_path(held.path)
 
     def reconcile(self, holders: Collection[int], claims: Iterable[Claimed]) -> None:
@@ -487,18 +497,22 @@ class Lines:
             if line.deferral is Deferral.RETRY:
                 self.head.behind_retries += change
 
+    def _await_retry(self, name: str, number: int, until: float) -> None:
+        self._line(name).retrying = number
+        self._defer(name, Deferral.RETRY, until)
+
     def _defer(self, name: str, deferral: Deferral, until: float) -> None:
         line = self._line(name)
         self._end_deferral(line)
         if until > self.now:
             line.deferral, line.deferred_until = deferral, until
-            self.head.deferred += 1
+            self.head.deferrals[deferral] = self.head.deferrals.get(deferral, 0) + 1
             if deferral is Deferral.RETRY:
                 self.head.behind_retries += line.count
 
     def _end_deferral(self, line: Line) -> None:
         if line.deferral is not None:
-            self.head.deferred -= 1
+            self.head.deferrals[line.deferral] -= 1
         if line.deferral is Deferral.RETRY:
             self.head.behind_retries -= line.count
         line.deferral, line.deferred_until = None, 0.0
@@ -562,6 +576,10 @@ class Lines:
                 self.head.holders.discard(int(key[1:]))
             return self._rows.save(key, value or None)
         timer = value.closed_until if value.closed_until > self.now else None
+        if timer is not None and value.deferral is Deferral.RETRY:
+            timer = min(
+                timer, self.now + max(self._retry_check, self.head.deferrals[Deferral.RETRY] / MAX_RETRY_CHECKS)
+            )
         if timer is not None:
             self.head.next_timer = min(self.head.next_timer, timer)
         if value.count and value.parent == QUEUE:

@@ -126,10 +126,16 @@ class KeyBacklog(Struct, frozen=True):
     """The events that wait in a queue's lines, for all consumers together."""
 
     waiting: int = 0
-    deferred: int = 0  # those that wait for their debounce, or for their own retry
-    behind_retries: int = 0  # those that await a retry, or wait behind such an event
+    debounced: int = 0
+    retrying: int = 0  # those that await a retry in place
+    behind_retries: int = 0  # those that wait for such an event
     has_timer: bool = False  # the clock alone will let some start
     busiest: list[BusyKey] = []
+
+    @property
+    def delayed(self) -> int:
+        """How many are not due yet, although the broker counts them as ready."""
+        return self.debounced + self.retrying
 
 
 class HistoryProgress(Struct, frozen=True):
@@ -242,11 +248,10 @@ def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
 
 def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
     """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits.
-    Those that wait for a debounce or their retry are not due yet."""
-    deferred = max((report.keys.deferred for report in reports if report.keys), default=0)
-    return (
-        max(0, ready - deferred) + put_off(reports) + sum(max(0, report.in_hand - report.slots) for report in reports)
-    )
+    Those behind a retry of their key do not count, because no consumer could start them."""
+    blocked = max((report.keys.behind_retries for report in reports if report.keys), default=0)
+    prefetched = sum(max(0, report.in_hand - report.slots) for report in reports)
+    return max(0, ready - blocked) + put_off(reports) + prefetched
 
 
 def put_off(reports: Sequence[WorkerReport]) -> int:

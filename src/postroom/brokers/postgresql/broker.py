@@ -193,6 +193,12 @@ class PostgreSQLBroker(TableBroker):
                     deleted.append(event)
         return deleted
 
+    def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
+        update = "UPDATE postroom.events SET headers = $3 WHERE lane = $1 AND seq = $2"
+        with self._use() as connection:
+            rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
+            return sum(connection.change(update, *row) for row in rows)
+
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         with self._apart() as connection, taker(connection) as taking:
             for page in taking.pages(queue, MOVE_BATCH_SIZE):

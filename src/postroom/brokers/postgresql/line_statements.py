@@ -66,8 +66,8 @@ TIMERS: Final = "SELECT key, timer FROM postroom.lines WHERE queue = $1 AND time
 
 # $1 lanes, $2 the number in each
 EXISTING: Final = """
-SELECT wanted.lane, wanted.seq FROM unnest($1::text[], $2::bigint[]) wanted (lane, seq)
-WHERE (SELECT true FROM postroom.events e WHERE e.lane = wanted.lane AND e.seq = wanted.seq)
+SELECT wanted.lane, wanted.seq, headers FROM unnest($1::text[], $2::bigint[]) wanted (lane, seq), LATERAL (
+    SELECT headers FROM postroom.events e WHERE e.lane = wanted.lane AND e.seq = wanted.seq OFFSET 0) e
 """
 
 # $1 lanes. A claim without any event that still exists has one row of NULLs.

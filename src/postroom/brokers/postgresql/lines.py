@@ -121,10 +121,11 @@ class PostgreSQLLines(LineStore):
         rows = self._connection.execute(sql.TIMERS, (self._queue, since, most))
         return [(key.decode(), timer) for key, timer in rows]
 
-    def existing(self, numbers: Collection[int]) -> set[int]:
+    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
         places = [split_number(self._queue, number) for number in numbers]
         values = arrays.texts([lane for lane, _ in places]), arrays.numbers([seq for _, seq in places])
-        return {event_number(lane, seq) for lane, seq in self._connection.execute(sql.EXISTING, values)}
+        rows = self._connection.execute(sql.EXISTING, values)
+        return {event_number(lane, seq): decoded(headers) for lane, seq, headers in rows}
 
     def claims(self) -> list[Claimed]:
         found = []

@@ -9,6 +9,7 @@ committed late, and beyond the position.
 
 from typing import Final
 
+from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import Statements
 
 from .claims import late_events
@@ -255,6 +256,12 @@ SELECT due, seq, due - {NOW}, {_MESSAGE} FROM {_LANES}, LATERAL (
     WHERE d.lane = wanted.lane AND (due, seq) > (coalesce($2, (SELECT {NOW})), $3) AND seq <= $4
     ORDER BY due, seq LIMIT $5) d
 ORDER BY due, seq LIMIT $5
+""",  # noqa: S608
+    in_place=f"""
+{_OF_ONE}
+SELECT e.seq, {_MESSAGE} FROM positions, LATERAL (
+    SELECT * FROM {_AHEAD} AND strpos(headers, '{NOT_BEFORE}') > 0 OFFSET 0) e
+WHERE (SELECT true FROM postroom.lines WHERE queue = $1 AND timer IS NOT NULL ORDER BY timer DESC LIMIT 1)
 """,  # noqa: S608
     last_dead="SELECT max(seq) FROM postroom.dead",
     next_dead=f"""

@@ -195,6 +195,12 @@ class SQLiteBroker(TableBroker):
                 event for number, event in events if connection.execute(DELETE_UNHELD, (number, event.id)).rowcount
             ]
 
+    def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
+        rows = [(encoded(event.headers), number, event.id) for number, event in events]
+        update = f"UPDATE events SET headers = ? WHERE seq = ? AND id = ? AND state = {READY}"  # noqa: S608
+        with self._writing() as connection:
+            return connection.executemany(update, rows).rowcount
+
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         self._release_dead_sessions()
         for page in self._pages("SELECT max(seq) FROM events", READY_TO_MOVE, queue, (-1 << 62,), MOVE_BATCH_SIZE):

@@ -16,6 +16,7 @@ import msgspec
 
 from postroom.base.policy.line_rows import Row
 from postroom.base.policy.lines import Arrival, Claimed, Taken
+from postroom.base.wire.message import Headers
 from postroom.brokers.keyed import LineStore, Standing
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
@@ -43,7 +44,9 @@ _TIMERS: Final = f"""
 SELECT json_group_array(json_array(key, {exact("timer")})) FROM (
     SELECT key, timer FROM lines WHERE queue = ? AND timer >= ? ORDER BY timer LIMIT ?)
 """  # noqa: S608
-_EXISTING: Final = "SELECT json_group_array(seq) FROM events WHERE seq IN (SELECT value FROM json_each(?))"
+_EXISTING: Final = f"""
+SELECT json_group_array(json_array(seq, {HEADERS})) FROM events WHERE seq IN (SELECT value FROM json_each(?))
+"""  # noqa: S608
 _CLAIMS: Final = f"""
 SELECT json_group_array(json_array(seq, holder, returns, {HEADERS}, {exact("published")}))
 FROM events WHERE state = {IN_HAND} AND queue = ?
@@ -110,8 +113,8 @@ class SQLiteLines(LineStore):
         timers = msgspec.json.decode(self._value(_TIMERS, self._number, since - 0.001, most))
         return [(_unescaped(key), float(timer)) for key, timer in timers]
 
-    def existing(self, numbers: Collection[int]) -> set[int]:
-        return set(msgspec.json.decode(self._value(_EXISTING, str(list(numbers)))))
+    def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
+        return {seq: valid(headers) for seq, headers in decode_rows(self._value(_EXISTING, str(list(numbers))))}
 
     def claims(self) -> list[Claimed]:
         self._passed.update(_RANGES)

@@ -5,6 +5,7 @@ early."""
 
 from typing import Final
 
+from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import Statements
 
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY
@@ -109,6 +110,10 @@ SELECT * FROM ({_next(READY, "ready")} UNION ALL {_next(BLOCKED, "blocked")}
 SELECT due, seq, due - {_NOW}, {_MESSAGE} FROM events
 WHERE state = {DELAYED} AND queue = {_QUEUE} AND (due, seq) > (coalesce(?2, {_NOW}), ?3) AND seq <= ?4
 ORDER BY due, seq LIMIT ?5
+""",  # noqa: S608
+    in_place=f"""
+SELECT seq, {_MESSAGE} FROM events WHERE state = {READY} AND instr(headers, '{NOT_BEFORE}') AND queue = (
+    SELECT queue FROM lines WHERE queue = {_QUEUE} AND timer IS NOT NULL LIMIT 1)
 """,  # noqa: S608
     last_dead="SELECT max(seq) FROM dead",
     next_dead=f"""

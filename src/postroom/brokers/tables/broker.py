@@ -5,12 +5,13 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
-from postroom.base.wire.headers import revived
+from postroom.base.wire.headers import NOT_BEFORE, revived
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.states import CancelOutcome, EventState
@@ -68,6 +69,9 @@ class Statements(Struct, frozen=True, kw_only=True):
     next_delayed: str
     """(queue, due, number, highest number, limit) A page of delayed events after the cursor (due, number), or of
     those not yet due if ``due`` is NULL. Each row has: due time, number, seconds until due, message."""
+    in_place: str
+    """(queue) The ready events that have been retried in place, if one of the queue's lines has a timer: number,
+    message."""
     last_dead: str
     """() The highest number of a dead letter."""
     next_dead: str
@@ -111,6 +115,10 @@ class TableBroker(Broker):
     @abstractmethod
     def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> list[Message]:
         """Deletes those of these delayed or ready events that no consumer holds, and returns them."""
+
+    @abstractmethod
+    def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
+        """Stores the headers of these ready events, and returns how many of them still existed."""
 
     @abstractmethod
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
@@ -177,7 +185,15 @@ class TableBroker(Broker):
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         rows = self._rows(self.statements.next_delayed, queue, None, 0, 1 << 62, max(0, limit))
-        return [(max(0.0, delay), message(*rest)) for _, _, delay, *rest in rows]
+        delayed = [(max(0.0, delay), message(*rest)) for _, _, delay, *rest in rows]
+        in_place = [(due, event) for due, (_, event) in self._retrying_in_place(queue)]
+        return sorted(delayed + in_place, key=itemgetter(0))[: max(0, limit)]
+
+    def _retrying_in_place(self, queue: str) -> list[tuple[float, Stored]]:
+        """Returns the events that await a retry in their lines, each with the seconds until it is due."""
+        events = [(number, message(*rest)) for number, *rest in self._rows(self.statements.in_place, queue)]
+        dues = ((found_ready(stored[1], time.time()).due, stored) for stored in events)
+        return [(due, stored) for due, stored in dues if due]
 
     def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
         """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
@@ -194,9 +210,14 @@ class TableBroker(Broker):
                 yield Browsed(state, event, max(0.0, delay))
             elif delay > 0:
                 break
-        if state is EventState.READY:
-            for _, held, *rest in chain.from_iterable(self._ready_pages(queue)):
-                yield Browsed(EventState.IN_HAND if held else state, message(*rest))
+        in_place = self._retrying_in_place(queue)
+        if state is EventState.DELAYED:
+            yield from (Browsed(state, event, due) for due, (_, event) in in_place)
+        elif state is EventState.READY:
+            delayed = {number for _, (number, _) in in_place}
+            for number, held, *rest in chain.from_iterable(self._ready_pages(queue)):
+                if number not in delayed:
+                    yield Browsed(EventState.IN_HAND if held else state, message(*rest))
 
     def dead_letter(self, queue: str, event_id: str) -> Message | None:
         rows = self._rows(self.statements.dead_letter, queue, event_id)
@@ -251,7 +272,10 @@ class TableBroker(Broker):
                 due = self._change(self.statements.make_due, chosen)
                 self._notify(queue, due)
                 total += due
-        return total
+        in_place = [(number, event) for _, (number, event) in self._retrying_in_place(queue) if which(event)]
+        for _, event in in_place:
+            event.headers[NOT_BEFORE] = 0  # its line sees that at its next check
+        return total + (self._set_headers(queue, in_place) if in_place else 0)
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Takes the action that ``judge`` returns for each dead letter, page by page, and returns the count of each

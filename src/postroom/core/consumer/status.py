@@ -124,7 +124,9 @@ class Status:
         # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
         wanted = queue.prefetch
         if wanted is not None and (backlog := self._key_backlog(queue.name)) is not None:
-            return backlog.waiting <= backlog.deferred and self._in_hand(queue) <= max(wanted // 2, queue.slots - 1)
+            return backlog.waiting <= backlog.delayed + backlog.behind_retries and self._in_hand(queue) <= max(
+                wanted // 2, queue.slots - 1
+            )
         if wanted is None or self._in_hand(queue) > wanted // 2 or self._watchdog.waits(queue.name):
             return False
         return not self._is_stalled(queue) if queue.throttling is None else queue.throttling.put_off == 0

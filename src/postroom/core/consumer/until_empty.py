@@ -169,9 +169,10 @@ class UntilEmpty:
             if figures.ready and figures.paused:
                 problems.append(f"{name} is paused and has ready events; to go on: postroom resume {name}")
             elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:
-                if figures.ready <= backlog.behind_retries:
+                awaiting_retries = backlog.retrying + backlog.behind_retries
+                if figures.ready <= awaiting_retries:
                     continue
-                if backlog.has_timer and backlog.waiting > backlog.behind_retries:
+                if backlog.has_timer and backlog.waiting > awaiting_retries:
                     return Unfinished(f"events of {name} wait for a limit or a debounce", work=True)
                 ready[name] = figures.ready
             elif figures.ready and not await self._are_behind_retries(queues[name], figures):

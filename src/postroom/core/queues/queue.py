@@ -299,7 +299,8 @@ class Queue(Generic[P]):
         quiet, longest = _seconds(name, "debounce", debounce), _seconds(name, "debounce_max", debounce_max)
         if longest and not 0 < quiet <= longest:
             raise DeclarationError(
-                f"queue {name!r}: debounce_max limits debounce; give a debounce of at most {longest:g} s"
+                f"queue {name!r}: debounce_max needs a debounce of at most {longest:g} s, "
+                f"such as debounce={longest / 10:g}"
             )
         if unique_by is None:
             if quiet or keep != "latest":
@@ -327,6 +328,10 @@ class Queue(Generic[P]):
     def _set_turns(self, fair_by: str | Callable[[Any], str | int] | None, has_limit_by: bool) -> None:
         """Validates and sets ``fair_by`` and ``priorities``. Raises DeclarationError."""
         expect(self.name, "priorities", self.priorities, bool, "True or False")
+        if self.priorities and self.order is not None:
+            raise DeclarationError(
+                f"queue {self.name!r} has order_by, whose events cannot overtake: leave out priorities"
+            )
         if fair_by is None:
             return
         if has_limit_by:

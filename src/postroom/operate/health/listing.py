@@ -208,6 +208,9 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerRepor
             figures = structs.replace(figures, rate=sum(report.rate for report in reports))
         if figures.in_hand is None and len(reports) >= figures.consumers:
             figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
+        if not_due := min(figures.ready, max((report.keys.delayed for report in reports if report.keys), default=0)):
+            ready, delayed = figures.ready - not_due, (figures.delayed or 0) + not_due
+            figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=figures.oldest if ready else None)
         if figures.delayed is not None and figures.delayed < put_off(reports):
             reports = [_with_fewer_postponed(report, figures.delayed / put_off(reports)) for report in reports]
     return ListedQueue(queue, figures, reports=reports)
