@@ -14,10 +14,13 @@ CASE ?=
 # If this is set, each of the thousands of processes that tests start compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-medium test-all test-deps test-newest test-lowest test-brokers test-postgres mutants check bench soak docs clean
+.PHONY: run assistant test test-medium test-all test-deps test-newest test-lowest test-brokers test-postgres mutants check bench soak docs clean
 
 run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
+
+assistant: .venv/.made ## the example with FastAPI [PORT=8000]
+	@cd examples/assistant && ../../$(PYTHON) -m postroom run --app app --worker
 
 test: .venv/.made ## the short tests [AREA='live core/consumer' adds all tests of these folders] [JOBS=4]
 	@$(PYTEST) $(SHORT)

@@ -24,6 +24,7 @@ theme:
       toggle: {icon: lucide/moon, name: Switch to light mode}
 
 markdown_extensions:
+  - admonition
   - tables
   - pymdownx.highlight
   - pymdownx.superfences
@@ -64,15 +65,20 @@ nav:
       - Flask: how-to/flask.md
       - Which API to use: how-to/which-api.md
       - The example chat: examples/chat.md
+      - The example assistant: examples/assistant.md
   - Jobs:
       - Define and enqueue: how-to/jobs.md
       - Transactions: how-to/transactions.md
       - Retries and dead letters: how-to/retries.md
       - Schedules: how-to/schedules.md
+      - Schedules for each user: how-to/user-schedules.md
       - Limits and priorities: how-to/limits.md
       - Deduplication: how-to/once.md
       - Status and results: how-to/status.md
+      - Stream a job's output: how-to/output.md
       - Cancelling: how-to/cancel.md
+      - Secrets in arguments: how-to/secrets.md
+      - Tenant and request id: how-to/context.md
       - Async jobs: how-to/async-workers.md
       - Testing: how-to/testing.md
       - Recipes: how-to/recipes.md

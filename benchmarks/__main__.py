@@ -13,6 +13,7 @@ BENCHES = {
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
     " (rows: rates, neighbour, cost)",
+    "saas": "measures 100,000 schedules that are set at run time, and the output of jobs (rows: schedules, output)",
     "bulk": "compares enqueue_many of a job with queue_json_publish_many",
     "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",
     "celery": "compares Celery's tasks on Postroom with Celery's worker and potatoq (rows: empty, orm, size)",
@@ -38,7 +39,7 @@ BENCHES = {
 }
 ON_EACH_BROKER = ("bulk", "live", "live-start", "roundtrip", "dashboard", "history")
 ON_SERVERS = ("scale",)  # these run on each broker that has a server
-WITH_LINES = ("keys",)
+ON_TABLES = ("keys", "saas")
 
 
 def main() -> int:
@@ -47,7 +48,7 @@ def main() -> int:
     args = parser.parse_case()
     module = importlib.import_module(f"benchmarks.speed.{args.case.replace('-', '_')}")
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
-    if args.case in WITH_LINES:
+    if args.case in ON_TABLES:
         brokers = ("sqlite", "postgresql")
     held = True
     for options in parser.runs(args, module, brokers):

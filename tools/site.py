@@ -30,11 +30,13 @@ OUTSIDE = {
     "SECURITY.md": "security-policy.md",
     "LICENSE": "license.txt",
     "examples/chat/README.md": "examples/chat.md",
+    "examples/assistant/README.md": "examples/assistant.md",
     "src/postroom/cli/troubleshooting.md": "troubleshooting.md",
     "tools/site.css": "site.css",
 }
 
 _CODE_OR_LINK = re.compile(r"^```.*?^```$|(`+).+?\1|\]\((?P<path>[^)\s#:]+)(?=[#)])", re.MULTILINE | re.DOTALL)
+_ALERT = re.compile(r"^> \[!(NOTE|TIP|WARNING)\]\n((?:>.*\n)+)", re.MULTILINE)
 _DIRECTIVE = re.compile(r"^::: postroom\.(\S+)\n((?: +.*\n)*)", re.MULTILINE)
 
 
@@ -81,7 +83,13 @@ def _adjust_links(source: Path, places: dict[Path, str], folder: Path) -> None:
             _copy(target, folder / place)
         return f"]({os.path.relpath(folder / place, page.parent)}"
 
-    page.write_text(_CODE_OR_LINK.sub(adjust, source.read_text("utf-8")), "utf-8")
+    text = _CODE_OR_LINK.sub(adjust, source.read_text("utf-8"))
+    page.write_text(_ALERT.sub(_admonition, text), "utf-8")
+
+
+def _admonition(alert: re.Match[str]) -> str:
+    """Converts a box in GitHub's syntax to that of the site."""
+    return f"!!! {alert[1].lower()}\n\n" + re.sub(r"(?m)^> ?", "    ", alert[2])
 
 
 def write_for_assistants(staged: Path, site: Path) -> None:

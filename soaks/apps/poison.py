@@ -9,7 +9,7 @@ from testbed.apps.record import record
 
 good: Queue[dict[str, str]] = Queue("good", dict[str, str], backoff=0.5)
 holds: Queue[dict[str, float]] = Queue("holds", dict[str, float])
-hangs: Queue[dict[str, str]] = Queue("hangs", dict[str, str], backoff=0.5, max_crashes=2)
+hangs: Queue[dict[str, str]] = Queue("hangs", dict[str, str], backoff=0.5, max_attempts=2)
 
 PAUSE = float(os.environ.get("POISON_SECONDS", "0.06"))
 

@@ -10,7 +10,9 @@ from postroom.base.schedules.schedule_times import Tick, cron
 from postroom.base.settings import DJANGO
 from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, ShuttingDown, TimeLimitReached
 from postroom.base.version import VERSION as _VERSION
+from postroom.base.wire.encryption import read_keys_from as _read_keys_from
 from postroom.base.wire.event import Event, Progress
+from postroom.base.wire.secret import Secret
 from postroom.core.publish.cancel import acancel_event, cancel_event
 from postroom.core.publish.publish import (
     aqueue_json_publish,
@@ -42,6 +44,9 @@ if TYPE_CHECKING:
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.job import Job, job
+    from postroom.extensions.output.reader import Chunk
+    from postroom.extensions.output.writer import write_output
+    from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
     from postroom.operate.events.flows import Flow, list_flows, rewind_flow
     from postroom.operate.health.figures import QueueFigures, queue_figures
 
@@ -49,6 +54,7 @@ __all__ = [
     "AsyncRun",
     "BatchWorker",
     "Bury",
+    "Chunk",
     "DeadLetter",
     "Drop",
     "Event",
@@ -63,6 +69,9 @@ __all__ = [
     "Retry",
     "RetryRule",
     "Run",
+    "ScheduleInfo",
+    "Schedules",
+    "Secret",
     "ShuttingDown",
     "StepFailed",
     "Tick",
@@ -97,6 +106,7 @@ __all__ = [
     "queue_json_request",
     "rewind_flow",
     "send_event",
+    "write_output",
 ]
 
 __version__: str = _VERSION
@@ -123,6 +133,7 @@ _DJANGO = Builtin(
 )
 _APPS = Builtin("apps", "postroom.processors.erasing:AppTables", module="postroom.processors")
 start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO, _APPS), (), [_load_celery])))
+_read_keys_from(lambda: current().configuration.encryption_keys())
 
 _LATE = {
     "extensions.event_status": ("EventStatus", "aevent_status", "event_status"),
@@ -131,6 +142,9 @@ _LATE = {
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
     "extensions.job": ("Job", "job"),
+    "extensions.output.reader": ("Chunk",),
+    "extensions.output.writer": ("write_output",),
+    "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),
     "operate.health.figures": ("QueueFigures", "queue_figures"),
     "operate.events.flows": ("Flow", "list_flows", "rewind_flow"),
     "core.queues.dead_letter": ("DeadLetter", "on_buried"),

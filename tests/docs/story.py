@@ -31,6 +31,7 @@ _LOOKS = (
     "postroom doctor",
     "postroom event",
     "postroom queues",
+    "postroom schedule --app",
     "postroom dead list",
     "python manage.py postroom queues",
 )

@@ -52,6 +52,8 @@ def expected() -> dict[str, list[float]]:
         "events that one purge": of("core.queues.deleted_events", "MAX_REPORTED")
         + of("core.queues.deleted_events", "MAX_REPORTED_BYTES", unit=10**6),
         "a [kept result]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
+        "the [output]": of("extensions.output.writer", "MAX_OUTPUT_BYTES", unit=MB),
+        "the name of a [schedule]": of("extensions.schedules.schedules", "MAX_NAME_LENGTH"),
         "a [reply]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "replies that": of("brokers.pending", "MAX_PENDING"),
         "the result of a flow": [],

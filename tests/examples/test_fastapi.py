@@ -1,78 +1,105 @@
-"""The FastAPI example, as it stands: its endpoint here, its worker in a ``process_queue`` of its own."""
+"""The example assistant: in a test of its own, and started with its one command in a browser."""
 
 import importlib.util
 import os
 import shutil
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
-from typing import Any
 
+import httpx
 import pytest
 
 from postroom.core.runtime import runtime
-from postroom.testing.drained import Drained
-from postroom.testing.room import Room
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, PATIENT_SETTINGS, eventually
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "minimal" / "fastapi_app.py"
+EXAMPLE = Path(__file__).parents[2] / "examples" / "assistant"
+QUESTION = {"text": "Why?", "api_key": "blue-teapot-77"}
+ANSWER = "With the key that ends in 77, my considered answer is forty-two."
 
 
 @pytest.fixture
-def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """A copy in a folder of its own, where its queues are kept."""
-    path = tmp_path / EXAMPLE.name
-    shutil.copy(EXAMPLE, path)
-    spec = importlib.util.spec_from_file_location("fastapi_app", path)
-    assert spec is not None
-    assert spec.loader is not None
+def folder(tmp_path):
+    for name in ("app.py", "page.html"):
+        shutil.copy(EXAMPLE / name, tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def client(folder, monkeypatch):
+    from fastapi.testclient import TestClient  # Each process imports all tests, and only one runs these.
+
+    spec = importlib.util.spec_from_file_location("app", folder / "app.py")
     module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, "fastapi_app", module)
+    monkeypatch.setitem(sys.modules, "app", module)
     snapshot = runtime.swap(runtime.current().copy())
     spec.loader.exec_module(module)
-    yield module
+    yield TestClient(module.app)
+    module.log.removeHandler(module.handler)
     runtime.swap(snapshot)
 
 
-def post(example: ModuleType, event: object) -> Any:
-    """Sends an invite as JSON. FastAPI is imported late: each process imports all tests, and one runs these."""
-    from fastapi.testclient import TestClient
+@pytest.mark.medium
+def test_it_is_tested_without_a_broker(client, postroom):
+    answer_id = client.post("/acme/questions", json=QUESTION).json()
+    events = client.get(f"/acme/answers/{answer_id}").text
+    assert 'data: "forty-two. "' in events
+    assert events.endswith("event: done\ndata: null\n\n")
+    assert client.get(f"/globex/answers/{answer_id}").text == "event: failed\ndata: null\n\n"
 
-    return TestClient(example.app).post("/invites", json=event)
-
-
-def test_its_length() -> None:
-    lines = EXAMPLE.read_text().split('"""')[2].splitlines()
-    assert len([line for line in lines if line.strip()]) <= 20
-
-
-def test_it_is_tested_without_a_broker(
-    example: ModuleType, postroom: Room, capsys: pytest.CaptureFixture[str]
-) -> None:
-    answer = post(example, {"email": "ada@example.com", "team": 7})
-    assert answer.status_code == 202
-    assert len(answer.json()) == 26
-    assert postroom.drain() == Drained(done=1)
-    assert capsys.readouterr().out == "Dear ada@example.com, join team 7!\n"
+    assert client.put("/acme/digest", json={"hour": 7, "timezone": "Mars"}).status_code == 422
+    client.put("/acme/digest", json={"hour": 7, "timezone": "Asia/Tokyo"})
+    postroom.drain()
+    assert client.get("/acme/digest").json()["every"] == "0 7 * * * Asia/Tokyo"
+    assert client.get("/globex/digest").json() is None
 
 
-def test_it_refuses_what_is_no_invite(example: ModuleType, postroom: Room) -> None:
-    assert post(example, {"email": "ada@example.com"}).status_code == 422
-    assert postroom.published("invites") == []
-
-
-def test_it_runs(example: ModuleType, tmp_path: Path) -> None:
-    answer = post(example, {"email": "ada@example.com", "team": 7})
-    assert answer.status_code == 202
-    command = [sys.executable, "-m", "postroom", "process_queue", "--app", "fastapi_app", "--all"]
-    env = dict(os.environ) | {"PYTHONDONTWRITEBYTECODE": "1"}
-    with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True) as process:
+@pytest.fixture
+def site(folder):
+    port, log = free_ports(1)[0], folder / "log"
+    environment = {name: value for name, value in os.environ.items() if name != "POSTROOM_BROKER"}
+    environment |= PATIENT_SETTINGS | {"PORT": str(port)}
+    command = [sys.executable, "-m", "postroom", "run", "--app", "app", "--worker"]
+    with (
+        log.open("w") as file,
+        subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file) as run,
+    ):
         try:
-            assert process.stdout is not None
-            assert process.stdout.readline() == "Dear ada@example.com, join team 7!\n"
-            process.send_signal(signal.SIGTERM)
-            assert process.wait(60) == 0
+            eventually(lambda: "Uvicorn running" in log.read_text(), log.read_text)
+            yield f"http://127.0.0.1:{port}"
         finally:
-            process.kill()
+            run.terminate()
+            assert run.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_it_works_in_a_browser(site, folder, browser):
+    from playwright.sync_api import expect
+
+    expect.set_options(timeout=PATIENCE * 1000)
+    page = browser.new_context(timezone_id="Asia/Tokyo").new_page()
+    page.goto(site)
+    page.get_by_label("API key").fill(QUESTION["api_key"])
+    page.get_by_label("Question").fill("Why?")
+    page.get_by_role("button", name="Ask").click()
+    expect(page.locator("#answer")).to_contain_text("You asked")
+    page.reload()
+    expect(page.locator("#state")).to_have_text("Done.")
+    expect(page.locator("#answer")).to_have_text(f"You asked: Why? {ANSWER}")
+
+    page.get_by_label("API key").fill(QUESTION["api_key"])
+    page.get_by_label("Question").fill("Are you flaky?")
+    page.get_by_role("button", name="Ask").click()
+    expect(page.locator("#answer")).to_have_text(f"You asked: Are you flaky? {ANSWER}")
+
+    page.get_by_role("button", name="Schedule").click()
+    expect(page.locator("#next")).to_contain_text("7:00:00 AM (0 7 * * * Asia/Tokyo)")
+    page.get_by_role("button", name="Stop").click()
+    expect(page.locator("#next")).to_have_text("No digest is scheduled.")
+
+    log = (folder / "log").read_text()
+    assert "the model has hung up" in log
+    assert "tenant=acme request=" in log
+    assert not any(QUESTION["api_key"].encode() in path.read_bytes() for path in folder.iterdir() if path.is_file())
+    assert httpx.get(f"{site}/initech/digest").status_code == 422

@@ -1,5 +1,28 @@
 """These tests run whole consumers, as those in ``tests/core/consumer`` do."""
 
-from tests.core.consumer.conftest import stage
+import importlib
+import sys
 
-__all__ = ["stage"]
+import pytest
+from cryptography.fernet import Fernet
+
+from postroom.core.runtime.runtime import override
+from testbed.waiting import PATIENCE
+from tests.core.consumer.conftest import anywhere, stage
+
+__all__ = ["anywhere", "stage"]
+
+SAAS = "tests.apps.saas"
+
+
+@pytest.fixture
+def saas(anywhere, monkeypatch, own_registry):
+    """The module ``tests.apps.saas``, on each broker."""
+    monkeypatch.setenv("POSTROOM_BROKER", anywhere.url)
+    monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", Fernet.generate_key().decode())
+    monkeypatch.setenv("STAGE_FOLDER", str(anywhere.folder))
+    override(broker=anywhere.url, publish_timeout=PATIENCE)
+    sys.modules.pop(SAAS, None)
+    module = importlib.import_module(SAAS)
+    yield module
+    module.Session.kw["bind"].dispose()

@@ -8,6 +8,7 @@ import msgspec
 
 from .text.printable import safe, safe_lines
 from .wire.codec import BadBody, parse
+from .wire.encryption import masked_json
 from .wire.event import Progress
 from .wire.message import Message
 
@@ -93,7 +94,7 @@ def payload(body: bytes, indent: int = -1) -> str:
         parse(body)
     except BadBody:
         return safe(body.decode("utf-8", "backslashreplace"))
-    return safe_lines(msgspec.json.format(body, indent=indent).decode())
+    return safe_lines(msgspec.json.format(masked_json(body), indent=indent).decode())
 
 
 def payload_fields(message: Message) -> dict[str, Any]:

@@ -68,6 +68,7 @@ class Settings(Struct):
     management: str | None = None
     outbox: str | None = None
     programs: dict[str, list[str]] = {}
+    encryption_keys: tuple[str, ...] | None = None
     live_secret: str | None = None
     live_url: str = "/live/"
     live_origins: list[str] = []
@@ -98,7 +99,7 @@ class Settings(Struct):
     def shown(self, name: str) -> str:
         """Returns a setting as text that contains no password."""
         value = getattr(self, name)
-        if value is not None and name in ("live_secret", "alerts"):
+        if value is not None and name in ("encryption_keys", "live_secret", "alerts"):
             return "***"
         return masked_url(value) if value and name in ("broker", "management") else masked(str(value))
 
@@ -132,6 +133,22 @@ def _secret(value: object, source: str) -> str:
             " guess: python -c 'import secrets; print(secrets.token_urlsafe(32))' prints one"
         )
     return value
+
+
+def _encryption_keys(value: object, source: str) -> tuple[str, ...]:
+    from importlib.util import find_spec
+
+    listed = value if isinstance(value, list | tuple) else [value]
+    texts = [key.decode(errors="replace") if isinstance(key, bytes) else str(key) for key in listed]
+    keys = tuple(unquoted(key) for text in texts for key in text.replace(",", " ").split())
+    if not all(re.fullmatch(r"[A-Za-z0-9_-]{43}=", key) for key in keys):
+        raise SettingsError(
+            f"encryption_keys from {source} must be Fernet keys, the newest first. This prints one: python -c "
+            "'from cryptography.fernet import Fernet; print(Fernet.generate_key().decode())'"
+        )
+    if keys and find_spec("cryptography") is None:
+        raise SettingsError(f"encryption_keys from {source} needs cryptography: pip install 'postroom[encryption]'")
+    return keys
 
 
 def _origins(value: object, source: str) -> list[str]:
@@ -255,6 +272,7 @@ def _programs(value: object, source: str) -> dict[str, list[str]]:
 
 PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
     "programs": _programs,
+    "encryption_keys": _encryption_keys,
     "live_secret": _secret,
     "live_origins": _origins,
     "alerts": _alerts,

@@ -6,6 +6,7 @@ from msgspec import structs
 
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
@@ -88,7 +89,7 @@ def _status(declared: Queue[Any], event_id: str) -> EventStatus:
     result, error = None, facts.error
     if facts.state is EventState.DONE and facts.stored is not None:
         try:
-            result = parse(facts.stored.row.body)
+            result = parse(masked_json(facts.stored.row.body))
         except BadBody as problem:  # a newer Python has stored a result that is nested more deeply
             error = f"its result cannot be read: {problem}"
     state = cast("State", facts.state.value)

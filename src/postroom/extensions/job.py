@@ -80,7 +80,7 @@ def job(name: Any = None, **options: Any) -> Any:
 
     Write ``@job``, or ``@job(…)`` with options. This declares a queue whose payload is a JSON object of the
     arguments, validated against their annotations, and assigns the function to it. A key such as
-    ``order_by="user_id"`` names a parameter, and a job with a schedule has no parameters.
+    ``order_by="user_id"`` names a parameter, and each parameter of a job with a schedule needs a default.
 
     A consumer runs the decorators above and below ``@job``, and passes the arguments by their names.
 
@@ -111,7 +111,8 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
         signature = _signature(name, options, function)
         name = function.__name__ if name is None else name
         is_periodic = options.get("every") is not None
-        payload = Any if is_periodic else payload_type(f"job {function.__qualname__}", function, signature)
+        takes_ticks = is_periodic and not signature.parameters
+        payload = Any if takes_ticks else payload_type(f"job {function.__qualname__}", function, signature)
         declared = DeclaredFunction(function, has_own_queue=bool(options))
         arguments = Arguments(name, signature)
         worker = _worker(declared, arguments, is_once=bool(options.get("once")))
@@ -123,7 +124,7 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
     except DeclarationError as error:
         refuse_declaration(error)
         return function
-    arguments.serve(queue)
+    arguments.serve(queue, is_periodic)
     declared.attach(queue, arguments)
     Observer(queue, function).attach()
     return function
@@ -149,10 +150,11 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
         raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
     check_names(what, options, JobOptions, DeclarationError)
     signature = signature_of(function)
-    if options.get("every") is not None and signature.parameters:
+    required = [name for name, parameter in signature.parameters.items() if parameter.default is parameter.empty]
+    if options.get("every") is not None and required:
         raise DeclarationError(
-            f"{what} has a schedule, which passes no arguments: remove its parameters, or schedule another job that "
-            "enqueues this one"
+            f"{what} has a schedule, which passes no arguments: give {', '.join(required)} a default, or set a "
+            "schedule with arguments through Schedules"
         )
     return signature
 

@@ -118,17 +118,21 @@ class Arguments:
         self._required = self._names.difference(defaults).union(self._markers)
         self._declared_defaults = defaults
         self._defaults: dict[str, Any] = {}
+        self._is_periodic = False
         self.by_name = bool(self._names)
 
-    def serve(self, queue: Queue[Any]) -> None:
+    def serve(self, queue: Queue[Any], is_periodic: bool = False) -> None:
         """Makes these the arguments of the queue's events. If the queue has keys, a payload also gets the arguments
         that its call has left out, because one of them may be the key."""
         queue.adapt = self.adapt
+        self._is_periodic = is_periodic
         if queue.has_keys:
             self._defaults = self._declared_defaults
 
     def adapt(self, event: Message, clock: Callable[[], float]) -> bytes:
         """Implements ``Queue.adapt``."""
+        if self._is_periodic and h.CALL not in event.headers and list(fields_in(event.body) or ()) == ["due"]:
+            return b"{}"  # It is a Tick.
         check_known(self._name, self._names, event, clock)
         return event.body
 

@@ -9,6 +9,7 @@ from postroom.extend import Queue, acancel_event, cancel_event, joins_at_call, r
 
 if TYPE_CHECKING:
     from .event_status import EventStatus
+    from .output.reader import Output
 
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
@@ -24,6 +25,7 @@ class Observed(Protocol[R_co]):
     async def astatus(self, event_id: str) -> "EventStatus": ...
     def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
     async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
+    def output(self, event_id: str, after: str | None = None) -> "Output": ...
 
     @overload
     def result(self: "Observed[Coroutine[Any, Any, T]]", event_id: str, timeout: float | timedelta = ...) -> T: ...
@@ -49,7 +51,7 @@ class Observer:
 
     def attach(self) -> None:
         """Gives the function these methods."""
-        for method in ("status", "astatus", "cancel", "acancel", "result", "aresult"):
+        for method in ("status", "astatus", "cancel", "acancel", "output", "result", "aresult"):
             setattr(self._function, method, getattr(self, method))
 
     def status(self, event_id: str) -> "EventStatus":
@@ -74,6 +76,24 @@ class Observer:
     async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
         """Cancels like ``cancel``, from async code."""
         return await acancel_event(self._queue, event_id, running=running, connection=connection)
+
+    def output(self, event_id: str, after: str | None = None) -> "Output":
+        """Returns what the event passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
+        loop waits for new chunks, and ends when the event has succeeded. In a test with ``postroom.testing``, it
+        runs the workers instead of waiting.
+
+        Args:
+            event_id: The id that ``enqueue`` has returned.
+            after: The ``position`` of the last chunk that you have. Without it, the output is read from its start.
+
+        Raises:
+            JobFailed: After the last chunk, if the event is a dead letter, or was cancelled, dropped or has expired.
+            ResultTimeout: After 30 seconds, if there is no such event or its output has expired.
+            PostroomError: The job has no ``keep_results``, or ``after`` is no position.
+        """
+        from .output.reader import Output
+
+        return Output(self._queue, self._function, event_id, after)
 
     def result(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits until the event has ended, also through its retries. Returns what the function has returned, as the

@@ -45,7 +45,7 @@ class ResultWait:
     ) -> None:
         self._job, self._given_id = queue.job, event_id
         event_id = id_for_job(queue.job, event_id)
-        self._queue, self._function, self._id = queue.name, function, event_id
+        self._queue, self._function, self.event_id = queue.name, function, event_id
         kind = "flow" if has_flow(queue.name) else "job"
         name = f"{kind} {queue.job or queue.name!r}"
         self._what = f"the event {event_id} of {name}"
@@ -65,8 +65,8 @@ class ResultWait:
         self._history_read = self._began
 
     def wait(self) -> Any:
-        if (test := current().test_relay) is not None:
-            return self._in_test(test.run_workers)
+        if current().test_relay is not None:
+            return self._value(self.run_in_test())
         while (row := self._poll()) is None:
             time.sleep(self._pause())
         return self._value(row)
@@ -80,15 +80,29 @@ class ResultWait:
             await asyncio.sleep(self._pause())
         return self._value(row)
 
-    def _in_test(self, run_workers: Callable[[], None]) -> Any:
-        """Returns the result in a test, after running the workers if the event has not ended. Raises ResultTimeout at
+    def run_in_test(self) -> StoredOutcome:
+        """Returns the event's row in a test, after running the workers if it has not ended. Raises ResultTimeout at
         once if it has still not ended, because waiting would change nothing."""
+        test = current().test_relay
+        assert test is not None
         if self._look(is_last=False) is None:
             self._refuse_own_queue()
-            run_workers()
+            test.run_workers()
         row = self._look(is_last=True)
         assert row is not None
-        return self._value(row)
+        return row
+
+    def has_succeeded(self) -> bool:
+        """Polls once. Raises JobFailed if the event has ended in another way."""
+        return self._poll() is not None
+
+    def check_exists(self, has_run: bool) -> None:
+        """Raises ResultTimeout if the event is nowhere to be found. RabbitMQ cannot show the retry of an event that
+        ``has_run``."""
+        facts = locate(broker(), self._queue, self.event_id)
+        may_wait_unseen = has_run and facts.outcome is None and not broker().shows_events
+        if facts.state is EventState.UNKNOWN and not may_wait_unseen:
+            raise ResultTimeout(f"{self._what} has no output: {_whereabouts(facts)}")
 
     def _poll(self) -> StoredOutcome | None:
         """Returns the row of an event that is done, or None to keep waiting, also if the broker is unavailable.
@@ -115,7 +129,7 @@ class ResultWait:
         this returns None, or with ``is_last`` raises ResultTimeout."""
         if not is_last and not self._may_have_ended():
             return None
-        facts = locate(broker(), self._queue, self._id)
+        facts = locate(broker(), self._queue, self.event_id)
         if facts.state is EventState.DONE:
             return facts.stored
         if facts.outcome not in (None, Outcome.SUCCEEDED):
@@ -125,13 +139,15 @@ class ResultWait:
         return None
 
     def _may_have_ended(self) -> bool:
-        stored = outcomes.stored_outcome(broker(), self._queue, self._id)
+        stored = outcomes.stored_outcome(broker(), self._queue, self.event_id)
         if stored is not None and stored.outcome is not None:
             return True
         if time.monotonic() - self._history_read < MAX_POLL_INTERVAL:
             return False
         self._history_read = time.monotonic()
-        recorded = in_history(broker(), self._queue, self._id)  # A command that lacks the application writes no row.
+        recorded = in_history(
+            broker(), self._queue, self.event_id
+        )  # A command that lacks the application writes no row.
         return recorded is not None and recorded.outcome is not Outcome.SUCCEEDED
 
     def _timed_out(self, facts: EventFacts) -> ResultTimeout:

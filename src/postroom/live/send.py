@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import Codec
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import asend_messages, joins_at_call, refuse_async, send_messages
@@ -114,6 +115,7 @@ def message_of(event: Any, to: str | Iterable[str], key: str | None = None, even
     if event_id is not None:
         check_id(EVENTS, event_id)
     body = _codec(type(event)).encode(EVENTS, event)  # type: ignore[arg-type]  # every class is hashable
+    body = masked_json(body)
     if len(body) > MAX_EVENT_BYTES:
         raise WrongPayload(
             f"a live event of {len(body):,} bytes as JSON; {MAX_EVENT_BYTES:,} is the limit: send an id, and let the"

@@ -205,6 +205,10 @@ def test_a_failed_duplicate_does_not_hide_that_the_event_has_run(broker: Broker)
 @pytest.mark.medium
 def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path: Path, own_registry: None) -> None:
     project = Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    workers = tmp_path / "shop" / "workers.py"
+    workers.write_text(
+        workers.read_text().replace("@assign_queue(invites", "@assign_queue(invites, keep_results=3600")
+    )
     broker = connect(project.broker)
     results_of(broker, project.invites).set_own("pay-4711", ResultState.DONE, "", b'"receipt"', 3600)
     broker.close()

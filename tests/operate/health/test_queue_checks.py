@@ -82,7 +82,8 @@ def test_from_start_to_end(project: Project) -> None:
         eventually(lambda: project.look(invites).dead == 1, consumer)
         result = check(project, "queues", invites)
         assert result.status == 1
-        assert f"{invites}: 1 dead letter [dead-letters]; next: postroom dead list {invites}" in result.out
+        assert f"{invites}: 1 dead letter; error: ValueError: no team" in result.out
+        assert f"[dead-letters]; next: postroom dead list {invites}" in result.out
         assert check(project, "queues", invites, "--dead", "1").status == 0
 
         project.ok("pause", invites)
@@ -223,14 +224,17 @@ def see_a_stuck_worker(project: Project) -> None:
         eventually(lambda: project.figures(project.invites)["rate"] > 0, consumer)
         result = check(project, "queues")
         assert result.status == 1, result
-        assert re.search(r"waiting need about \d+ s to clear, above 2 s \(in a burst\) \[backlog-burst\]", result.out)
+        assert re.search(
+            r"waiting need about \d+ s to clear, above 2 s \(in a burst\).* \[backlog-burst\]", result.out
+        )
         assert ";1;1000" in result.out
         result = check(project, "queues", "--burst", "1,2", "--steady", "1,2")
         assert result.status == 2, result
         result = check(project, "queues", "--burst", "500,900")
         assert result.status == 0, result
         time.sleep(1)
-        assert "(not emptied for 1 s) [backlog-steady]" in check(project, "queues", "--steady-after", "1").out
+        steady = check(project, "queues", "--steady-after", "1").out
+        assert re.search(r"\(not emptied for 1 s\).* \[backlog-steady\]", steady)
         eventually(lambda: "[stuck]" in check(project, "queues", "--stuck", "3").out, consumer)
         result = check(project, "worker", "--stuck", "3")
         assert result.status == 2, result

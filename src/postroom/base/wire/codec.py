@@ -8,7 +8,7 @@ import math
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, Generic, TypeVar, cast, get_args
 
@@ -16,13 +16,16 @@ import msgspec
 
 from postroom.errors import DeclarationError, WrongPayload
 
-from . import mismatch
+from . import encryption, mismatch
+from .secret import MASK, Secret, class_mentions_secret, guard_masked, is_secret_type, mentions_secret, secrets_in
 
 P = TypeVar("P")
 
 SAFE_DEPTH: Final = 100
 """The levels of nesting that work everywhere. Deeper ones are accepted as far as Python's recursion limit allows."""
 TOO_DEEP: Final = f"is nested too deeply for Python's recursion limit (stay within {SAFE_DEPTH} levels)"
+
+_MASK: Final = MASK.encode()
 
 MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
@@ -58,37 +61,58 @@ def _is_lazy_text(value: Any) -> bool:
 
 
 def is_built_by_hook(cls: Any) -> bool:
-    """Returns whether ``Codec`` decodes this class although msgspec does not: a pydantic model, a path, or a string
-    of safe HTML."""
+    """Returns whether ``Codec`` decodes this class although msgspec does not: a pydantic model, a secret, a path,
+    or a string of safe HTML."""
     is_html = isinstance(cls, type) and issubclass(cls, str) and hasattr(cls, "__html__")
-    return is_html or _is_path(cls) or is_pydantic(cls)
+    return is_html or _is_path(cls) or is_pydantic(cls) or is_secret_type(cls)
 
 
 def _build(cls: Any, data: Any) -> Any:
     """Converts parsed JSON to a class that msgspec does not know."""
     if is_pydantic(cls):
         try:
-            return Codec(cls).decode(msgspec.json.encode(data))
+            if class_mentions_secret(cls):
+                return Codec(cls).validate_decrypted(data)
+            return Codec(cls).decode(to_json(data))
         except BadBody as error:
             raise ValueError(str(error)) from None  # msgspec adds the place
+    if is_secret_type(cls):
+        return _build_secret(cls, data)
     if isinstance(data, str) and is_built_by_hook(cls):
         return cls(data)
     return data  # msgspec refuses it unless it is an instance of the class
 
 
+def _build_secret(cls: Any, data: Any) -> Any:
+    if isinstance(cls, type) and issubclass(cls, Secret):
+        return cls(data)
+    try:
+        return _adapter_of(cls).validate_python(data)
+    except ValueError:
+        raise ValueError(f"Expected `{name_of(cls)}`") from None  # pydantic's message has the value
+
+
+@lru_cache(100)
+def _adapter_of(cls: Any) -> Any:
+    return import_module("pydantic").TypeAdapter(cls)
+
+
 def with_models(value: Any) -> Any:
-    """Converts a pydantic model to raw JSON for msgspec's encoder, and any other value as ``_plain`` does."""
-    return msgspec.Raw(Codec(type(value))._dump(value)) if is_pydantic(type(value)) else _plain(value)
+    """Converts a pydantic model to raw JSON for msgspec's encoder, encrypts a secret, and converts any other value as
+    ``_plain`` does."""
+    if is_pydantic(type(value)):
+        return msgspec.Raw(Codec(type(value))._dump(value))
+    return encryption.encrypted(value, to_json) if is_secret_type(type(value)) else _plain(value)
 
 
 def _with_pydantic_types(value: Any) -> Any:
     """Converts a value as ``with_models`` does, or else as pydantic does, which knows URLs and paths. Raises
-    TypeError for secrets, iterators and unknown types."""
+    TypeError for iterators and unknown types."""
     try:
         return with_models(value)
     except _NotJson:
-        if hasattr(value, "get_secret_value") or isinstance(value, Iterator):
-            raise  # the first would arrive as asterisks, and the second may never end
+        if isinstance(value, Iterator):
+            raise  # it may never end
     return sys.modules["pydantic_core"].to_jsonable_python(value, fallback=_plain)
 
 
@@ -148,7 +172,7 @@ class Codec(Generic[P]):
             else:
                 body, arriving = self.round_trip(payload)
                 if self._contains_models and (declared := _as_declared(payload, arriving)) != payload:
-                    body = _encode_with_models(declared)
+                    body, _ = self.round_trip(declared)
         except RecursionError:
             raise WrongPayload(f"the payload for queue {queue!r} {TOO_DEEP}, or it contains itself") from None
         except (BadBody, TypeError, ValueError, OverflowError) as error:
@@ -165,20 +189,36 @@ class Codec(Generic[P]):
     def round_trip(self, value: Any) -> tuple[bytes, P]:
         """Returns a value's JSON, and what that decodes to. Raises what ``to_json`` raises, and BadBody if the value
         does not fit the type or would arrive as another class of a union."""
-        if not self._contains_models:
-            body = to_json(value)
-            return body, self.decode(body)
-        body = _encode_with_models(value)
+        encode = _encode_with_models if self._contains_models else to_json
+        body = encode(value)
         arriving = self.decode(body)
-        _check_classes(value, arriving, self._classes)
+        if self._contains_models:
+            _check_classes(value, arriving, self._classes)
+        if self.has_secrets and _has_plain_secrets(body, arriving):
+            body = encode(arriving)
         return body, arriving
+
+    @cached_property
+    def has_secrets(self) -> bool:
+        """Whether the type has a secret at any depth."""
+        return class_mentions_secret(self.type) if self._pydantic else mentions_secret(self.type)
 
     @cached_property
     def _classes(self) -> set[Any]:
         return _classes_in(self.type)
 
     def decode(self, body: bytes) -> P:
-        """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody."""
+        """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody, and
+        UnknownKey for a secret that cannot be decrypted."""
+        if encryption.MARKER in body:
+            return self._decrypt(parse(body))
+        payload = self.decode_as_stored(body)
+        if self.has_secrets and _MASK in body:
+            guard_masked(payload)
+        return payload
+
+    def decode_as_stored(self, body: bytes) -> P:
+        """Decodes a body without decrypting its secrets. Raises BadBody."""
         try:
             if self._pydantic:
                 return cast(P, self.type.model_validate_json(body, **self._names))
@@ -186,13 +226,34 @@ class Codec(Generic[P]):
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise self._mismatch(error) from None
 
-    def convert(self, data: Any) -> P:
-        """Converts parsed JSON, such as the result of an ``upgrade``, to the payload's type. Raises BadBody."""
+    def _decrypt(self, data: Any) -> P:
+        """Converts parsed JSON that has encrypted secrets. None of them ever becomes a plain value."""
+        if not self.has_secrets:
+            return self.validate_decrypted(encryption.with_secret_objects(data))
+        payload = self.validate_decrypted(encryption.with_plain_values(data))
+        if encryption.is_exposed(data, payload):
+            raise BadBody("it has a secret where the annotation is no secret type: annotate that place with one")
+        guard_masked(payload)
+        return payload
+
+    def validate_decrypted(self, data: Any) -> P:
+        """Converts parsed JSON whose secrets are decrypted, and so may be bytes or objects. Raises BadBody."""
         try:
             if self._pydantic:
-                return cast(P, self.type.model_validate(data, **self._names))
+                return cast(P, self.type.model_validate(data, strict=False, **self._names))
             if self._contains_models:
-                return self.decode(_encode_with_models(data))
+                return cast(P, self._adapter.validate_python(data, strict=False, **self._names))
+            return cast(P, msgspec.convert(data, self.type, dec_hook=_build, str_keys=True))
+        except (msgspec.ValidationError, ValueError, RecursionError) as error:
+            raise self._mismatch(error) from None
+
+    def convert(self, data: Any) -> P:
+        """Converts parsed JSON, such as the result of an ``upgrade``, to the payload's type. Raises as ``decode``."""
+        try:
+            if self._contains_models or self.has_secrets:
+                return self.decode(_encode_with_models(data) if self._contains_models else to_json(data))
+            if self._pydantic:
+                return cast(P, self.type.model_validate(data, **self._names))
             return cast(P, msgspec.convert(data, self.type, dec_hook=_build))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
             raise self._mismatch(error) from None
@@ -221,6 +282,8 @@ class Codec(Generic[P]):
                 if "depth exceeded" in str(error) or "Circular reference detected" in str(error):
                     raise RecursionError from error
                 raise
+            if self.has_secrets or _MASK in body:
+                body = msgspec.json.encode(encryption.encrypt_fields(payload, parse(body), to_json))
             try:
                 if self.decode(body) == payload:
                     return body
@@ -231,6 +294,15 @@ class Codec(Generic[P]):
         if first is None:
             raise refused
         return first  # a subclass, for example, never equals what arrives
+
+
+def _has_plain_secrets(body: bytes, arriving: Any) -> bool:
+    """Returns whether a plain value was given for a secret, and must be encrypted. Without a key, pydantic's types
+    keep such a value as it is, as in release 0.4."""
+    secrets = list(secrets_in(arriving))
+    if len(secrets) <= body.count(encryption.MARKER):
+        return False
+    return encryption.has_key() or any(isinstance(secret, Secret) for secret in secrets)
 
 
 def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
@@ -248,7 +320,7 @@ def _needs_pydantic(annotation: Any) -> bool:
     """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate."""
     aliased = getattr(annotation, "__value__", annotation)
     return (
-        hasattr(annotation, "__get_pydantic_core_schema__")
+        (hasattr(annotation, "__get_pydantic_core_schema__") and annotation is not Secret)
         or hasattr(aliased, "__pydantic_fields__")
         or type(annotation).__module__.startswith(("pydantic", "annotated_types"))
         or any(map(_needs_pydantic, get_args(aliased)))
@@ -413,5 +485,5 @@ def name_of(type: Any) -> str:
     return getattr(type, "__qualname__", None) or str(type)
 
 
-parse = Codec[Any](Any).decode
-"""Parses a body into plain JSON values. Raises BadBody."""
+parse = Codec[Any](Any).decode_as_stored
+"""Parses a body into plain JSON values, in which secrets stay encrypted. Raises BadBody."""

@@ -7,6 +7,7 @@ from postroom.errors import PostroomError, RequestFailed
 
 from . import headers as h
 from .codec import TOO_DEEP, BadBody, has_nan, parse, to_json
+from .encryption import MARKER, with_secret_objects
 from .message import Headers
 
 MAX_REPLY_BYTES = 1 << 20
@@ -54,7 +55,7 @@ def of_error(error: str, text: str) -> Reply:
 def returned(queue: str, reply: Reply) -> object:
     """Returns the value in a reply. Raises RequestFailed if the reply carries an error, or is not JSON."""
     try:
-        value = parse(reply.body)
+        value = with_secret_objects(parse(reply.body)) if MARKER in reply.body else parse(reply.body)
     except BadBody as bad:
         sentence = f"the reply to a request of queue {queue!r} is no JSON: {bad}"
         raise RequestFailed(sentence, "BadBody", str(bad)) from bad

@@ -1,8 +1,10 @@
-"""The queue names that Postroom reserves for Celery. Commands and brokers know them without importing Celery."""
+"""The queue names that Postroom reserves. Commands and brokers know them without importing their features."""
 
 import re
 from typing import Final
 
+SCHEDULES: Final = "postroom.schedules"
+"""The queue of the schedules that are set at run time."""
 CELERY_PREFIX: Final = "celery."
 """Begins the names of the queues that stand for Celery's."""
 BEAT_PREFIX: Final = "celery-beat."

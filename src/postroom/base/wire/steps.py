@@ -44,8 +44,8 @@ class StepFailure(Struct, frozen=True, array_like=True):
 
 class StepReport(Struct, array_like=True):
     """``step`` is the step at which the attempt has ended, if any. The failures in ``caught`` were passed to the
-    flow's function, and have not failed the event. If the flow has ended in this attempt, ``ending`` is ``done`` or
-    ``cancelled``, and ``timeline`` has its steps."""
+    flow's function, and have not failed the event. If the flow has ended in this attempt, ``ending`` is ``done``,
+    ``cancelled`` or ``dropped``, and ``timeline`` has its steps."""
 
     step: str = ""
     caught: list[StepFailure] = []

@@ -33,6 +33,7 @@ from .codec import (
 )
 from .reply import WrongReply, check_result, encoded
 
+_with_secrets: Final = Codec[Any](Any).decode
 _SCALARS: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
 }
@@ -144,7 +145,7 @@ class ValueType:
         fit the annotation."""
         if shape:
             try:
-                value = restored(msgspec.json.decode(body), msgspec.json.decode(shape))
+                value = restored(_with_secrets(body), msgspec.json.decode(shape))
             except (msgspec.DecodeError, ValueError, RecursionError) as error:
                 raise BadBody(str(error)) from error
             if self._is_vague or (isinstance(value, str) and self.annotation is str):

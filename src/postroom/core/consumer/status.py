@@ -22,6 +22,7 @@ from postroom.base.policy.report import (
     busiest,
 )
 from postroom.base.system import disks
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.headers import name_of
 from postroom.core.executor.protocol import GetStacks
 
@@ -212,7 +213,11 @@ class Status:
 
     def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
         messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()
-        return {each.id: each.body[:MAX_PAYLOAD].decode(errors="replace") for each in messages if each.id in ids}
+        return {
+            each.id: masked_json(each.body)[:MAX_PAYLOAD].decode(errors="replace")
+            for each in messages
+            if each.id in ids
+        }
 
     def _busiest(self, queue: QueueState, backlog: KeyBacklog | None) -> KeyShare | None:
         if backlog is not None and backlog.busiest and backlog.busiest[0].key:

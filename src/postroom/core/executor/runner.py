@@ -6,7 +6,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Container
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
 from threading import Event
@@ -151,6 +151,9 @@ class QueueRunner:
         rules = self._assignment.for_event(item.headers).retry_rules
         failed = failure(self.name, item.place, error, seconds, rules, bool(own and own.checkpointed))
         failed.steps = None if own is None else own.steps
+        if own is not None and own.output is not None:
+            with suppress(TimeoutError):
+                off_the_loop(own.output.close)
         if failed.steps is not None and failed.step and isinstance(error, StepFailed):
             failed.steps.error_type = error.error
         if own is not None and failed.kind is FailureKind.FAILED:

@@ -85,7 +85,7 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
         begins to wait, so it has ended only if it has an ``ending``."""
         if self.final:
             return Outcome(self.final)
-        if self.ending == "cancelled" and self.outcome != "dropped":
+        if self.ending == "cancelled":
             return Outcome.CANCELLED
         return _FINAL_OUTCOMES.get(self.outcome)
 

@@ -273,7 +273,8 @@ def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", mi
         schedule = schedule_of(every, missed)
     except DeclarationError as error:
         raise DeclarationError(f"queue {queue.name!r}: {error}") from None
-    if queue.payload not in (Any, Tick):
+    has_only_defaults = getattr(queue.payload, "__required_keys__", None) == frozenset()
+    if queue.payload not in (Any, Tick) and not has_only_defaults:
         raise DeclarationError(
             f"queue {queue.name!r} carries {name_of(queue.payload)}, and a schedule publishes Tick: give the schedule"
             " a queue of its own, whose worker publishes here"

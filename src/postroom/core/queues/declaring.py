@@ -17,6 +17,7 @@ _DECLARE: Final = (
     "postroom.core.queues.",
     "postroom.extensions.flow",
     "postroom.extensions.job",
+    "postroom.extensions.schedules",
     "postroom.extensions.shared_queue",
 )
 

@@ -24,6 +24,7 @@ from postroom.base.system.annotations import field_names
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
 from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY, Message, bounded_key
+from postroom.base.wire.secret import SET_A_KEY
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
@@ -190,6 +191,7 @@ class Queue(Generic[P]):
             refuse_declaration(error)
         else:
             declared[name] = self
+            self._warn_without_key()
 
     def encode(self, payload: Any) -> bytes:
         """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
@@ -225,7 +227,16 @@ class Queue(Generic[P]):
         own._set_uniqueness(**{option: options[option] for option in UNIQUENESS_OPTIONS if option in options})
         for key in own.keys:
             key.check(payload)
+        own._warn_without_key()
         return own
+
+    def _warn_without_key(self) -> None:
+        configuration = current().configuration
+        if self.codec.has_secrets and not configuration.encryption_keys() and not configuration.awaits_django():
+            import logging
+
+            text = "%s takes a secret, which cannot be stored without a key: %s, before this declaration"
+            logging.getLogger("postroom").warning(text, self.job or self.name, SET_A_KEY)
 
     def for_calls(self) -> "Queue[Any]":
         """Returns an unregistered copy whose events get the header ``CALL``."""

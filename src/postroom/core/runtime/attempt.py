@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
@@ -13,6 +13,15 @@ from msgspec import Struct
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.steps import StepReport
+
+
+class BufferedOutput(Protocol):
+    """What a worker has passed to ``write_output``. It is flushed before the result, and closed after a failure."""
+
+    @property
+    def is_flushed(self) -> bool: ...
+    def flush(self) -> None: ...
+    def close(self) -> None: ...
 
 
 class Attempt(Struct, eq=False):
@@ -44,6 +53,15 @@ class Attempt(Struct, eq=False):
     log_lines: int = 0  # that the history keeps so far
     log_characters: int = 0
     steps: StepReport | None = None
+    output: BufferedOutput | None = None
+
+    def flush_output(self) -> None:
+        if self.output is not None:
+            self.output.flush()
+
+    @property
+    def has_unflushed_output(self) -> bool:
+        return self.output is not None and not self.output.is_flushed
 
 
 running: ContextVar[Attempt | None] = ContextVar("postroom_attempt", default=None)

@@ -56,6 +56,8 @@ class Configuration:
         self._flags: dict[str, object] = {}
         self._folder: str | None = None
         self._has_warned = False
+        self._keys_given: object = None
+        self._keys: tuple[str, ...] = ()
         self._replaced: tuple[tuple[str, str], ...] = ()
 
     def use(
@@ -181,6 +183,19 @@ class Configuration:
         """Returns the setting ``celery``, or None. It works before the application has named its database."""
         celery, _ = self._given("celery")
         return None if celery is None else str(celery)
+
+    def encryption_keys(self) -> tuple[str, ...]:
+        """Returns the setting ``encryption_keys``. It works before the application has named its database. Raises
+        SettingsError."""
+        value, source = self._given("encryption_keys")
+        if value != self._keys_given:
+            self._keys = () if value is None else PARSERS["encryption_keys"](value, source)
+            self._keys_given = value
+        return self._keys
+
+    def awaits_django(self) -> bool:
+        """Returns whether a Django project is being imported, whose settings have not been applied yet."""
+        return self._base_dir is None and "postroom.django.apps" in sys.modules
 
     def is_overridden(self, name: str) -> bool:
         """Returns whether this setting comes from a flag or the environment."""

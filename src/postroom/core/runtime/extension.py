@@ -62,7 +62,7 @@ class PlannedSchedule(Struct):
 
     ``latest`` is the time of its latest event, or None if there was none. ``next`` is None if it is paused. ``name``
     is None for a schedule of ``assign_queue``. ``problem`` says why it cannot publish its events. ``event``
-    is the id of its latest event, if its queue has other events too.
+    is the id of its latest event, if its queue has other events too. ``origin`` says where a stored one was set.
     """
 
     queue: str
@@ -72,6 +72,7 @@ class PlannedSchedule(Struct):
     name: str | None = None
     problem: str = ""
     event: str = ""
+    origin: str = ""
 
 
 class QueuePolicy(Struct, frozen=True, kw_only=True):
@@ -237,6 +238,10 @@ class Extension:
     def schedules(self) -> Sequence[PlannedSchedule]:
         """Returns the schedules that this extension stores. Raises PostroomError."""
         return ()
+
+    def troubled_schedules(self) -> Sequence[PlannedSchedule]:
+        """Returns those of ``schedules`` that may be late or broken. Health checks call it often."""
+        return self.schedules()
 
     def publish_schedule(self, name: str) -> str:
         """Publishes an event of one of these schedules now, and returns its id."""

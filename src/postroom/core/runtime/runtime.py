@@ -217,6 +217,7 @@ def configure(
     history: str | None = None,
     history_days: float | None = None,
     history_size: int | str | None = None,
+    encryption_keys: str | Sequence[str] | None = None,
     base_dir: str | os.PathLike[str] | None = None,
 ) -> None:
     """Sets the settings of an application that is not Django's. Call it once, where the application is imported: a
@@ -246,6 +247,7 @@ def configure(
             is not to be in the broker.
         history_days: How far the history reaches back, 7 by default.
         history_size: The history's size limit, ``"1GB"`` by default.
+        encryption_keys: The Fernet keys for the secrets in arguments and results. The first one encrypts.
         base_dir: Where relative paths start, by default the folder of the module that calls this.
     """
     given = {name: value for name, value in locals().items() if name in SETTINGS and value is not None}

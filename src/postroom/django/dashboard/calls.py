@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from postroom.base.formatting import clipped
 from postroom.base.text.printable import safe
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.extend import current
@@ -38,7 +39,7 @@ class Call(Struct, frozen=True):
 def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
     """Describes the event with this name and body, which may be truncated or missing. Without the permission
     ``payloads``, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
-    text = (body or b"")[: 4 * MAX_LENGTH].decode(errors="replace").strip()
+    text = masked_json(body or b"")[: 4 * MAX_LENGTH].decode(errors="replace").strip()
     fields, owner = _fields(text), shown_queue(queue)
     kind = fields.get("type", "").strip('"') if owner != queue else ""
     task = fields.get("task", "").strip('"')

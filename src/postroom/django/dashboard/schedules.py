@@ -76,7 +76,7 @@ def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -
     return {
         "plan": plan,
         "name": _name(plan),
-        "origin": "Django admin" if plan.name else "Celery beat" if plan.queue.startswith(BEAT_PREFIX) else "code",
+        "origin": plan.origin or ("Celery beat" if plan.queue.startswith(BEAT_PREFIX) else "code"),
         "problem": plan.problem and shown(plan.problem, may_see_payloads(user, plan.queue)),
         "latest": plan.latest.timestamp() if plan.latest else None,
         "next": following,

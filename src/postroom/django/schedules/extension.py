@@ -6,9 +6,9 @@ from datetime import UTC
 from django.db import DatabaseError
 
 from postroom.base.finding import Finding
-from postroom.base.wire.message import id_for_job
-from postroom.errors import DeclarationError, PostroomError, UnknownQueue
-from postroom.extend import Broker, Extension, PlannedSchedule, find_queue
+from postroom.errors import DeclarationError, PostroomError
+from postroom.extend import Broker, Extension, PlannedSchedule
+from postroom.extensions.schedules.publishing import queue_and_event
 
 from .models import Schedule
 
@@ -44,10 +44,5 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
         times, problem = schedule.every, problem or f"DeclarationError: {error}"
     latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
     following = following if schedule.enabled else None
-    try:
-        declared = find_queue(schedule.queue)  # the schedule may name a job on a shared queue
-        queue, job = declared.name, declared.job
-    except UnknownQueue:
-        queue, job = schedule.queue, ""
-    event = "" if latest is None else id_for_job(job, schedule.event_id(latest))
-    return PlannedSchedule(queue, times, latest, following, schedule.name, problem, event)
+    queue, event = queue_and_event(schedule.queue, "" if latest is None else schedule.event_id(latest))
+    return PlannedSchedule(queue, times, latest, following, schedule.name, problem, event, "Django admin")

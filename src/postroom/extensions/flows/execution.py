@@ -19,9 +19,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.steps import StepFailure
-from postroom.base.wire.values import ValueType
+from postroom.base.wire.values import ANY, ValueType
 from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extend import Attempt, current, new_message
+from postroom.extensions.output.writer import Part
 from postroom.extensions.results.outcomes import declared_result_type
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
@@ -113,6 +114,7 @@ class Execution:
         """The failures that this attempt has stored and reports, by checkpoint."""
         self._cancellation: EventCancelled | None = None
         self._latest_deadline = 0.0
+        self._chunks_written = 0
         self._outside = self._open_transactions()  # those of a TestCase do not count as atomic() around a step
 
     # Guarding the operations
@@ -170,6 +172,15 @@ class Execution:
         if self._is_inside and error is None:
             with suppress(LeaveFunction):
                 self.refuse("has returned while one of its steps was running in another task: await that task")
+
+    def output_part(self) -> Part | None:
+        """Returns the part of the flow's output to which the caller writes a chunk."""
+        if is_inside_step():
+            return Part(f"step {self._latest_operation}")
+        if self.has_left:  # A ``finally`` block also runs when the flow is suspended.
+            return None
+        self._chunks_written += 1
+        return Part(f"turn {self.journal.record.turn}", self._chunks_written)
 
     def refuse(self, what: str) -> NoReturn:
         self._leave = self._leave or LeaveFunction(DeclarationError(f"{self._flow} {what}"))
@@ -504,7 +515,7 @@ class Execution:
         assert notification is not None
         self._taken[notification.step[1:]] = notification.item
         self._latest_deadline = max(self._latest_deadline, (taken and taken.until) or 0.0)
-        return notification.step[1:], msgspec.json.decode(notification.body)
+        return notification.step[1:], ANY.decode(notification.body, "")
 
     def _first_untaken(self, name: str) -> Row | None:
         rows, index = self._history.notifications.get(name, ()), self._next_notification.get(name, 0)

@@ -135,7 +135,7 @@ def _discard(
             return
         if stored is not None and stored.state in ENDED:
             if report is not None and before is not None and before.state not in ENDED:
-                report.ending = stored.state.name.lower()
+                report.ending = "cancelled" if before.record.cancellation else "dropped"
                 report.timeline = final_timeline(store.results, event.id, before.record)
             store.results.forget_steps(event.id)
     try:

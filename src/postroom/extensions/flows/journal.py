@@ -186,6 +186,7 @@ class Journal:
     def checkpoint(self, name: str, state: StepState, source: str, body: bytes) -> Row:
         """Stores a new checkpoint. Returns the stored one, which is that of an earlier delivery if that was
         faster."""
+        self._attempt.flush_output()
         unwritten, self._unwritten = self._unwritten, []
         for each in unwritten:
             self.checkpoint(each, StepState.DONE, "", b"true")
@@ -201,7 +202,7 @@ class Journal:
         """Stores a step's result without a thread, which is much faster. Returns None in any unusual case, which
         ``checkpoint`` must then handle."""
         table = self.store.broker.results
-        if self._unwritten or not isinstance(table, ResultsThread):
+        if self._unwritten or self._attempt.has_unflushed_output or not isinstance(table, ResultsThread):
             return None
         row = Row(name, 0, StepState.DONE, source, body, self.history.next_time())
         fenced = table.fenced(self.event.epoch)
@@ -253,6 +254,7 @@ class Journal:
     # Changes of the flow's state
 
     def _continue(self, arrived: Suspends | Restarts | Amends | Returns, kept: float = 0.0) -> Action:
+        self._attempt.flush_output()
         stored, action = self.store.apply(self.id, self._stored, arrived, kept or self._retention)
         if stored is None or action is Action.POSTPONE:
             self._lose(stored)

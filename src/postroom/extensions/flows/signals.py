@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from postroom.base.signals import Retry
+from postroom.base.wire.codec import to_json
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
@@ -165,7 +166,7 @@ def _store_notification(store: FlowStore, stored: Stored | None, notification: N
     if stored is not None and stored.state in ENDED:
         return
     check_name(notification.name)
-    flow, step, body = notification.flow, NOTIFIED + notification.name, msgspec.json.encode(notification.value)
+    flow, step, body = notification.flow, NOTIFIED + notification.name, to_json(notification.value)
     taken = 0 if stored is None else stored.record.taken.get(notification.name, 0)
     while True:
         last, is_duplicate = store.results.last_item(flow, step, source)

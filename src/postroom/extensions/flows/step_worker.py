@@ -162,6 +162,7 @@ def _for_job(function: Callable[..., Any]) -> StepWorker:
 
 def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
     """Stores the result of a step's event. A ``Failure`` fails the step."""
+    attempt.flush_output()
     key = step_key_in(attempt.messages[0])
     store = FlowStore(key.queue, epoch=attempt.messages[0].epoch)
     if isinstance(value, Failure):
@@ -189,6 +190,8 @@ async def is_surely_awaited(event: Message) -> bool:
 
 async def try_store_result(attempt: Attempt, value: Any) -> bool:
     """Does what ``store_result`` does for a function that has returned, and returns whether that has succeeded."""
+    if attempt.has_unflushed_output:
+        return False
     if not isinstance(value, Finished) or not isinstance(table := broker().results, ResultsThread):
         return False
     key, table = step_key_in(attempt.messages[0]), table.fenced(attempt.messages[0].epoch)

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import structs
 
 from postroom.base.formatting import clipped
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.extend import current
 from postroom.extensions.results.results import Items, Results, Row
@@ -188,7 +189,9 @@ def _parts(stored: Results | LoadedRows, flow: str, row: Row, step: RecordedStep
 
 def _beginning(row: Row | None) -> str:
     """Returns the first characters of a step's result."""
-    return "" if row is None else clipped(row.body[: 4 * PREVIEW_LENGTH + 1].decode(errors="replace"), PREVIEW_LENGTH)
+    if row is None:
+        return ""
+    return clipped(masked_json(row.body[: 4 * PREVIEW_LENGTH + 1]).decode(errors="replace"), PREVIEW_LENGTH)
 
 
 def _failed(step: RecordedStep, row: Row) -> RecordedStep:

@@ -9,6 +9,7 @@ from postroom.base.signals import EventCancelled
 from postroom.base.wire.event import Progress, listen_to_progress
 from postroom.errors import StepFailed
 from postroom.extend import Attempt, current_attempt
+from postroom.extensions.output.writer import part_in_flow
 
 from .calling import call_in_thread
 from .definition import Definition
@@ -80,13 +81,16 @@ def _replays(
     _watch_progress()
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
+    part_in_flow.set(execution.output_part)
     yield execution, payload
     if not execution.needs_lookahead:
         return
+    part_in_flow.set(lambda: None)
     for lookahead in lookaheads(definition, attempt, journal):
         yield lookahead, definition.queue.decode(journal.event, attempt.clock)
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
+    part_in_flow.set(execution.output_part)
     yield execution, definition.queue.decode(journal.event, attempt.clock)
 
 

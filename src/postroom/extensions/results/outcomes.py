@@ -79,6 +79,7 @@ class KeptResults(Extension):
         def keep(attempt: Attempt) -> Any:
             returned = handler(attempt)
             if (keeping := _keeping(assignment, attempt)) is not None:
+                attempt.flush_output()
                 _keep(keeping, attempt.messages[0], returned)
             return returned
 
@@ -88,6 +89,8 @@ class KeptResults(Extension):
             returned = await handler(attempt)
             if (keeping := _keeping(assignment, attempt)) is None:
                 return returned
+            if attempt.has_unflushed_output:
+                await asyncio.to_thread(attempt.flush_output)
             store = partial(_keep, keeping, attempt.messages[0], returned)
             database = current().database
             if database is not None and broker().results is None and keeping.options.once:

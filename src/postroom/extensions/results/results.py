@@ -21,6 +21,10 @@ MAX_RETENTION: Final = 400 * 86400.0
 CLEANUP_INTERVAL: Final = 60.0
 MAX_IDS_PER_STATEMENT: Final = 500
 
+OUTPUT: Final = "!|"
+"""Begins the ``step`` of the rows of an event's output, which are no checkpoints."""
+
+_NO_OUTPUT: Final = f"substr(step, 1, {len(OUTPUT)}) <> '{OUTPUT}'"
 _NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
 _COLUMNS: Final = "step, item, state, source, body, at"
 _EVENT: Final = "queue = %s AND event = %s"
@@ -45,7 +49,7 @@ _CHANGE_STEP: Final = f"""
 UPDATE results SET state = %s, body = %s WHERE {_EVENT} AND step = %s AND item = 0 AND state = %s
 """  # noqa: S608
 _DELETE: Final = f"DELETE FROM results WHERE {_EVENT} AND "  # noqa: S608
-_ALL: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT}"  # noqa: S608
+_ALL: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND {_NO_OUTPUT}"  # noqa: S608
 _ONE: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND step = %s AND item = %s"  # noqa: S608
 _OWN_ROW: Final = f"SELECT {_COLUMNS} FROM results WHERE {_OWN}"  # noqa: S608
 _ITEMS: Final = f"SELECT item FROM results WHERE {_EVENT} AND step = %s AND item >= %s ORDER BY item LIMIT %s"  # noqa: S608
@@ -63,7 +67,8 @@ SELECT step, item, state, source, CASE WHEN state = {StepState.DONE:d} THEN subs
 FROM results WHERE {_EVENT} AND step = %s AND item > 0 ORDER BY state DESC, item LIMIT %s
 """  # noqa: S608
 _ITEMS_BY_STATE: Final = f"""
-SELECT step, state, COUNT(*), MIN(item), MAX(at) FROM results WHERE {_EVENT} AND item > 0 GROUP BY step, state
+SELECT step, state, COUNT(*), MIN(item), MAX(at) FROM results WHERE {_EVENT} AND item > 0 AND {_NO_OUTPUT}
+GROUP BY step, state
 """  # noqa: S608
 _SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
@@ -152,7 +157,7 @@ class Results:
         self._queue = queue
 
     def rows_of(self, event: str) -> list[Row]:
-        """Returns all rows of an event, as they were at one moment."""
+        """Returns all rows of an event but its output, as they were at one moment."""
         return [_row(columns) for columns in self._rows(_ALL, self._queue, event)]
 
     def steps_of(self, event: str) -> list[Row]:
@@ -166,7 +171,7 @@ class Results:
         return _row(found[0]) if found else None
 
     def add(
-        self, event: str, step: str, item: int, state: IntEnum, source: str, body: bytes, kept: float | None = None
+        self, event: str, step: str, item: int, state: int, source: str, body: bytes, kept: float | None = None
     ) -> bool:
         """Inserts a row that expires after ``kept`` seconds. Returns False if it exists already."""
         now = time.time()
@@ -229,8 +234,10 @@ class Results:
         return [Items(*columns) for columns in self._rows(_ITEMS_BY_STATE, self._queue, event)]
 
     def forget_steps(self, event: str, prefix: str = "") -> None:
-        """Deletes the rows of all steps, or of those whose names begin with ``prefix``. The event's own row stays."""
-        self._change(_DELETE + "step <> '' AND substr(step, 1, %s) = %s", self._queue, event, len(prefix), prefix)
+        """Deletes the rows of all steps, or of those whose names begin with ``prefix``. The event's own row and its
+        output stay."""
+        condition = f"step <> '' AND {_NO_OUTPUT} AND substr(step, 1, %s) = %s"
+        self._change(_DELETE + condition, self._queue, event, len(prefix), prefix)
 
     def forget_named(self, event: str, steps: Sequence[str], until: float = 1e18) -> None:
         """Deletes these steps with their items, except rows whose time is after ``until``."""
@@ -288,7 +295,7 @@ class Results:
     def has_any(self) -> bool:
         return bool(self._rows("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
-    def flows(self, state: FlowState, limit: int) -> list[tuple[str, Row]]:
+    def flows(self, state: IntEnum, limit: int) -> list[tuple[str, Row]]:
         """Returns the ids and rows of the flows in this state, starting with the one that entered it first."""
         found = self._rows(_FLOWS, self._queue, state, limit)
         return [(str(event), _row(columns)) for event, *columns in found]

@@ -80,7 +80,7 @@ class Pods:
         self._has_secrets_file = current.secrets is not None
         self._secret_variables = [
             f"POSTROOM_{name.upper()}"
-            for name in ("broker", "management", "history", "live_secret", "alerts")
+            for name in ("broker", "management", "history", "encryption_keys", "live_secret", "alerts")
             if current.sources[name].startswith(("flag", "environment"))
         ]
 

@@ -192,7 +192,7 @@ def plan(
 
 
 def _refuse_secrets(current: Settings) -> None:
-    for name in ("live_secret", "alerts"):
+    for name in ("encryption_keys", "live_secret", "alerts"):
         if current.sources[name].startswith("environment"):
             raise SettingsError(
                 f"{name} comes from the environment, and must not be in the files for production: let the"

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from postroom.base.wire.headers import REPLY_TO, unasked
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
@@ -90,7 +91,8 @@ def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
 def _move_results(old: Broker, new: Broker, queue: str) -> int:
     """Copies a queue's results and checkpoints to ``new``, and returns for how many events. Deletes the originals
     unless they are in the application's database. Call it before moving the events, or a flow would start over."""
-    if old.results is None and (new.results is None or not kept_for(queue)):
+    has_rows = kept_for(queue) or queue == SCHEDULES
+    if old.results is None and (new.results is None or not has_rows):
         return 0  # they stay in the application's database, or it may have no table for them
     stored = results_beside(old, queue)
     if stored is None or not stored.has_any():

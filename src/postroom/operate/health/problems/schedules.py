@@ -45,7 +45,7 @@ def read(broker: Broker) -> Schedules:
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
                 due[queue] = assignment.schedule.after(record.due)
     extensions = current().extensions.select(Extension.schedules)
-    return Schedules(at, due, [plan for each in extensions for plan in each.schedules()])
+    return Schedules(at, due, [plan for each in extensions for plan in each.troubled_schedules()])
 
 
 def late_or_broken(schedules: Schedules, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:

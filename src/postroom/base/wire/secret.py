@@ -1,0 +1,154 @@
+"""``Secret``, and how it and pydantic's secret types are found in annotations and values."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+from postroom.errors import SettingsError
+
+MASK: Final = "**********"
+"""What is shown in the place of a secret. pydantic writes the same."""
+
+SET_A_KEY: Final = "set encryption_keys (POSTROOM_ENCRYPTION_KEYS) to a key from Fernet.generate_key()"
+
+_FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__")
+
+
+class Secret:
+    """A text that is stored encrypted and shown masked, such as a password or a token. It needs the setting
+    ``encryption_keys``. pydantic's ``SecretStr``, ``SecretBytes`` and ``Secret`` are treated in the same way.
+
+    Annotate a parameter, a field or a result with it. ``enqueue`` then accepts a ``Secret`` or a plain text.
+
+    Args:
+        value: The text.
+    """
+
+    __slots__ = ("_value",)
+
+    def __init__(self, value: str) -> None:
+        if not isinstance(value, str):
+            raise TypeError(f"a Secret holds a text, and this is of type {type(value).__name__}")
+        self._value = value
+
+    def get_secret_value(self) -> str:
+        """Returns the text."""
+        return self._value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Secret) and self._value == other._value
+
+    def __hash__(self) -> int:
+        return hash(self._value)
+
+    def __str__(self) -> str:
+        return MASK
+
+    def __repr__(self) -> str:
+        return f"Secret({MASK!r})"
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
+        from pydantic_core import core_schema
+
+        from_text = core_schema.no_info_after_validator_function(cls, core_schema.str_schema())
+        from_python = core_schema.union_schema([core_schema.is_instance_schema(cls), from_text])
+        masking = core_schema.plain_serializer_function_ser_schema(
+            lambda secret, info: MASK if info.mode_is_json() else secret, info_arg=True
+        )
+        return core_schema.json_or_python_schema(from_text, from_python, serialization=masking)
+
+
+def is_secret_type(annotation: Any) -> bool:
+    cls = get_origin(annotation) or annotation
+    if not isinstance(cls, type):
+        return False
+    types = sys.modules.get("pydantic.types")
+    of_pydantic = () if types is None else (types.SecretStr, types.SecretBytes, getattr(types, "Secret", Secret))
+    return issubclass(cls, (Secret, *of_pydantic))
+
+
+def mentions_secret(annotation: Any) -> bool:
+    """Returns whether an annotation has a secret type at any depth."""
+    pending = [annotation]
+    for part in pending:
+        if is_secret_type(part):
+            return True
+        inside = [*get_args(part), *_field_types(get_origin(part) or part)]
+        inside += [getattr(part, name) for name in ("__value__", "__supertype__") if hasattr(part, name)]
+        pending += [inner for inner in inside if not any(inner is known for known in pending)]
+    return False
+
+
+class_mentions_secret: Final = lru_cache(1000)(mentions_secret)
+
+
+def _field_types(cls: Any) -> list[Any]:
+    if not isinstance(cls, type):
+        return []
+    if hasattr(cls, "model_fields"):
+        return [field.annotation for field in cls.model_fields.values()]
+    if any(hasattr(cls, name) for name in (*_FIELD_ATTRIBUTES, "__attrs_attrs__", "__required_keys__", "_fields")):
+        with suppress(NameError, TypeError):  # The codec reports annotations that cannot be read.
+            return _type_hints(cls)
+    return []
+
+
+@lru_cache(1000)
+def _type_hints(cls: type) -> list[Any]:
+    return list(get_type_hints(cls).values())
+
+
+def secrets_in(value: Any) -> Iterator[Any]:
+    """Yields the secrets in a decoded value."""
+    pending = [value]
+    while pending:
+        part = pending.pop()
+        if is_secret_type(type(part)):
+            yield part
+        elif isinstance(part, dict):
+            pending += part.values()
+        elif isinstance(part, list | tuple | set | frozenset):
+            pending += part
+        else:
+            pending += attributes_of(part).values()
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Returns all fields of a model, a dataclass, a struct or an attrs class, and nothing for other values."""
+    cls = type(value)
+    if hasattr(cls, "model_fields"):
+        return dict(vars(value)) | (value.model_extra or {})
+    names = next((getattr(cls, name) for name in _FIELD_ATTRIBUTES if hasattr(cls, name)), None)
+    names = names or [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())]
+    return {name: getattr(value, name, None) for name in names}
+
+
+def guard_masked(value: Any) -> None:
+    """Makes each of pydantic's secrets in the value raise when it is read, if only its mask has arrived."""
+    for secret in secrets_in(value):
+        if not isinstance(secret, Secret) and "get_secret_value" not in vars(secret):
+            content = secret.get_secret_value()
+            if content in (MASK, MASK.encode()):
+                secret.get_secret_value = _MaskedValue(content)
+
+
+class _MaskedValue:
+    def __init__(self, mask: str | bytes) -> None:
+        self._mask = mask
+
+    def __call__(self) -> str | bytes:
+        # pydantic calls this to compare, print and dump a secret, which a job that never reads it may do.
+        if sys._getframe(1).f_globals.get("__name__", "").startswith("pydantic."):
+            return self._mask
+        raise SettingsError(
+            f"this secret was stored as asterisks, so its value is lost: {SET_A_KEY}, pass the secret itself and not "
+            "a dump of its model, and enqueue the job again"
+        )
+
+
+def is_masked(secret: Any) -> bool:
+    """Returns whether ``guard_masked`` has found that this secret has lost its value."""
+    return isinstance(secret.get_secret_value, _MaskedValue)

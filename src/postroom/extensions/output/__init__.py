@@ -1,0 +1,1 @@
+"""The output of jobs and flows, which is stored beside their results."""

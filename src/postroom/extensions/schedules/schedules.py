@@ -1,0 +1,216 @@
+"""``Schedules``, with which a program manages named schedules at run time."""
+
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from postroom.base.schedules.schedule_times import Missed, Schedule, schedule_of
+from postroom.base.system.threads import refuse_on_a_loop
+from postroom.base.wire.codec import parse, to_json
+from postroom.base.wire.reserved_names import SCHEDULES
+from postroom.base.wire.response import ResponseStruct
+from postroom.base.wire.tick_ids import tick_id
+from postroom.base.wire.values import ANY
+from postroom.errors import PostroomError, WrongPayload
+from postroom.extend import (
+    Queue,
+    aqueue_json_publish,
+    assign_queue,
+    current,
+    find_assignment,
+    joins_at_call,
+    queue_json_publish,
+    refuse_async,
+)
+from postroom.extensions.declared_function import declaration_of
+
+from .extension import RunTimeSchedules, run_now
+from .store import ScheduleStore, StoredSchedule
+from .worker import ScheduleEvent, consume, message_for
+
+MAX_NAME_LENGTH: Final = 80
+
+Every = str | float | timedelta | Schedule
+
+
+class ScheduleInfo(ResponseStruct, frozen=True):
+    """A schedule as it is stored.
+
+    Attributes:
+        name: Its name.
+        job: The name of its job or flow.
+        arguments: The arguments, as JSON data.
+        every: Its interval, or its cron expression and time zone, as a text for people.
+        next: When it is due, in UTC. None while it is paused.
+        latest: The time for which its job was last enqueued, or None.
+        problem: Why its job cannot be enqueued, or an empty string.
+    """
+
+    name: str
+    job: str
+    arguments: Any
+    every: str
+    next: datetime | None
+    latest: datetime | None
+    problem: str
+
+    @property
+    def paused(self) -> bool:
+        return self.next is None
+
+
+class Schedules:
+    """Manages the schedules that a program sets at run time, such as one for each user. Create it in a module with
+    your jobs, because it declares the queue ``postroom.schedules``, whose consumers enqueue them.
+
+    A change is an event in that queue. So it joins the caller's transaction as ``enqueue`` does, and ``get`` and
+    ``list`` show it once a consumer has stored it. Changes of one name apply in order.
+    """
+
+    def __init__(self) -> None:
+        if find_assignment(SCHEDULES) is not None:
+            return
+        extension = RunTimeSchedules()
+        current().extensions.install(extension)
+
+        @assign_queue(Queue(SCHEDULES, ScheduleEvent, order_by="name", search_by="name"))
+        def manage_schedules(event: ScheduleEvent) -> None:
+            consume(event)
+            extension.read_soon()
+
+    def set(
+        self,
+        name: str,
+        job: Any,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        every: Every,
+        missed: Missed = "latest",
+        paused: bool = False,
+        connection: Any = None,
+    ) -> None:
+        """Creates or replaces a schedule. If its times stay the same, so does its next run.
+
+        Args:
+            name: Up to 80 printable characters, such as ``"report-7"``.
+            job: A job or a flow.
+            arguments: Its arguments, by their names.
+            every: ``"5m"``, a timedelta, or ``cron("0 7 * * mon", timezone="Europe/Berlin")``.
+            missed: What runs after an outage: the ``"latest"`` time, ``"all"`` or ``"none"``.
+            paused: The schedule does not run until ``resume``.
+            connection: As for ``queue_json_publish``.
+
+        Raises:
+            DeclarationError: ``every`` or its time zone is invalid.
+            WrongPayload: The arguments do not fit the job.
+        """
+        _publish(_set_event(name, job, arguments, every, missed, paused), connection)
+
+    def pause(self, name: str, *, connection: Any = None) -> None:
+        """Stops a schedule until ``resume``. An unknown name is ignored."""
+        _publish(ScheduleEvent("pause", _checked(name)), connection)
+
+    def resume(self, name: str, *, connection: Any = None) -> None:
+        """Lets a paused schedule run again, from its next time on. An unknown name is ignored."""
+        _publish(ScheduleEvent("resume", _checked(name)), connection)
+
+    def delete(self, name: str, *, connection: Any = None) -> None:
+        """Deletes a schedule. Jobs that it has enqueued still run. An unknown name is ignored."""
+        _publish(ScheduleEvent("delete", _checked(name)), connection)
+
+    @joins_at_call
+    async def aset(
+        self,
+        name: str,
+        job: Any,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        every: Every,
+        missed: Missed = "latest",
+        paused: bool = False,
+        connection: Any = None,
+    ) -> None:
+        """Does what ``set`` does, from async code."""
+        event = _set_event(name, job, arguments, every, missed, paused)
+        await aqueue_json_publish(SCHEDULES, event, connection=connection)
+
+    @joins_at_call
+    async def apause(self, name: str, *, connection: Any = None) -> None:
+        """Does what ``pause`` does, from async code."""
+        await aqueue_json_publish(SCHEDULES, ScheduleEvent("pause", _checked(name)), connection=connection)
+
+    @joins_at_call
+    async def aresume(self, name: str, *, connection: Any = None) -> None:
+        """Does what ``resume`` does, from async code."""
+        await aqueue_json_publish(SCHEDULES, ScheduleEvent("resume", _checked(name)), connection=connection)
+
+    @joins_at_call
+    async def adelete(self, name: str, *, connection: Any = None) -> None:
+        """Does what ``delete`` does, from async code."""
+        await aqueue_json_publish(SCHEDULES, ScheduleEvent("delete", _checked(name)), connection=connection)
+
+    def run_now(self, name: str) -> str:
+        """Enqueues a schedule's job once more, outside any transaction, and returns its id."""
+        refuse_on_a_loop("schedules.run_now", "asyncio.to_thread(schedules.run_now, name)")
+        return run_now(_checked(name))
+
+    def get(self, name: str) -> ScheduleInfo | None:
+        """Returns the schedule with this name, or None."""
+        refuse_on_a_loop("schedules.get", "aget")
+        schedule = ScheduleStore().get(_checked(name))
+        return None if schedule is None else _info(schedule)
+
+    async def aget(self, name: str) -> ScheduleInfo | None:
+        """Does what ``get`` does, from async code."""
+        import asyncio
+
+        return await asyncio.to_thread(self.get, name)
+
+    async def alist(self, prefix: str = "") -> list[ScheduleInfo]:
+        """Does what ``list`` does, from async code."""
+        import asyncio
+
+        return await asyncio.to_thread(self.list, prefix)
+
+    def list(self, prefix: str = "") -> list[ScheduleInfo]:
+        """Returns the schedules whose names begin with ``prefix``, ordered by name."""
+        refuse_on_a_loop("schedules.list", "alist")
+        return [_info(schedule) for schedule in ScheduleStore().list_all(prefix and _checked(prefix))]
+
+
+def _publish(event: ScheduleEvent, connection: Any) -> None:
+    refuse_async(f"schedules.{event.action}", f"a{event.action}", connection)
+    queue_json_publish(SCHEDULES, event, connection=connection)
+
+
+def _checked(name: str) -> str:
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
+        raise PostroomError(f"a schedule's name has 1 to {MAX_NAME_LENGTH} printable characters, not {name!r:.90}")
+    return name
+
+
+def _set_event(
+    name: str, job: Any, arguments: Mapping[str, Any] | None, every: Every, missed: Missed, paused: bool
+) -> ScheduleEvent:
+    declared = declaration_of(job)
+    if declared is None:
+        raise PostroomError(f"schedule {_checked(name)!r} is given {job!r:.80}: pass the function of a job or a flow")
+    if not isinstance(arguments, Mapping | None):
+        raise WrongPayload(f"schedule {name!r} takes a dict of the job's arguments, not {type(arguments).__name__}")
+    queue, times, now = declared.queue, schedule_of(every, missed), datetime.now(UTC)
+    payload = parse(queue.encode(declared.payload_of((), arguments or {})))
+    first = None if paused else times.after(now)
+    target = queue.job or queue.name
+    schedule = StoredSchedule(_checked(name), target, payload, queue.version, queue.marks_calls, times, first)
+    message_for(
+        schedule, tick_id(name, now.replace(microsecond=0))
+    )  # It refuses a missing key, and a name that is too long for an id.
+    return ScheduleEvent("set", name, schedule)
+
+
+def _info(schedule: StoredSchedule) -> ScheduleInfo:
+    arguments = ANY.decode(to_json(schedule.payload), "")
+    times = str(schedule.times)
+    return ScheduleInfo(
+        schedule.name, schedule.job, arguments, times, schedule.next, schedule.latest, schedule.problem
+    )

@@ -1,0 +1,123 @@
+"""The worker of the queue of schedules. It stores their changes, and enqueues their jobs.
+
+The queue is ordered by the schedules' names. A *sweep* has a key of its own, so only one runs at a time. It enqueues
+the jobs that are due, and then advances their schedules. So only a crash enqueues one twice, with the same id.
+"""
+
+import logging
+from collections import defaultdict
+from datetime import UTC, datetime
+from functools import cache, partial
+from typing import Final, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from postroom.base.signals import NeedsNewerCode
+from postroom.base.wire.codec import parse, to_json
+from postroom.base.wire.message import Message
+from postroom.base.wire.tick_ids import tick_id
+from postroom.extend import current, current_attempt, find_queue, new_message, send_messages
+
+from .publishing import FiguresOf, due_times, is_blocked, problem_of, read_figures
+from .store import ScheduleState, ScheduleStore, StoredSchedule, Version
+
+log = logging.getLogger("postroom")
+
+BATCH_SIZE: Final = 200
+RETRY_INTERVAL: Final = 60.0
+"""The most seconds after which a broken or blocked schedule is tried again."""
+
+
+class ScheduleEvent(Struct, frozen=True, omit_defaults=True):
+    """``schedule`` is given for ``set``. A sweep has no name."""
+
+    action: Literal["set", "pause", "resume", "delete", "sweep"]
+    name: str = ""
+    schedule: StoredSchedule | None = None
+
+
+def consume(event: ScheduleEvent) -> None:
+    store, now = ScheduleStore(), datetime.fromtimestamp(current().clock(), UTC)
+    if event.action == "sweep":
+        _sweep(store, now)
+    elif event.action == "delete":
+        store.delete(event.name)
+    else:
+        # A time that has passed while the change was waiting counts as missed.
+        published = datetime.fromtimestamp(current_attempt().messages[0].published, UTC)
+        store.update(event.name, partial(changed, event, min(published, now)))
+
+
+def changed(event: ScheduleEvent, now: datetime, old: StoredSchedule | None) -> StoredSchedule | None:
+    """Returns a schedule after a ``set``, a ``pause`` or a ``resume``. One whose times stay keeps its next run."""
+    new = event.schedule or old
+    if new is None:
+        return None
+    latest = None if old is None else old.latest
+    if event.action == "pause" or (event.action == "set" and new.next is None):
+        following = None
+    elif old is not None and old.next is not None and old.times == new.times:
+        following = old.next
+    else:
+        following = new.times.after(max(now, latest or now))
+    return replace(new, next=following, latest=latest, problem="", retry_at=None)
+
+
+def _sweep(store: ScheduleStore, now: datetime) -> None:
+    attempt, figures_of = current_attempt(), cache(read_figures)
+    for state in (ScheduleState.ACTIVE, ScheduleState.STALLED):
+        while not attempt.is_stopping() and (batch := store.due(state, now.timestamp(), BATCH_SIZE)):
+            attempt.restart_time_limit()
+            _enqueue_batch(store, batch, now, figures_of)
+
+
+def _enqueue_batch(
+    store: ScheduleStore, batch: list[tuple[StoredSchedule, Version]], now: datetime, figures_of: FiguresOf
+) -> None:
+    messages: defaultdict[str, list[Message]] = defaultdict(list)
+    advanced = [_advance(schedule, now, figures_of, messages) for schedule, _ in batch]
+    for queue, outgoing in messages.items():
+        send_messages(queue, outgoing, outbox=False)
+    for (before, version), after in zip(batch, advanced, strict=True):
+        if not store.swap(version, after):
+            store.update(after.name, partial(_carry_over, before, after))
+
+
+def _advance(
+    schedule: StoredSchedule, now: datetime, figures_of: FiguresOf, messages: defaultdict[str, list[Message]]
+) -> StoredSchedule:
+    """Adds a schedule's events to ``messages``, by their queue, and returns the schedule as it is afterwards."""
+    assert schedule.next is not None
+    retry_at = now.timestamp() + RETRY_INTERVAL
+    try:
+        queue = find_queue(schedule.job)
+        due, following = due_times(schedule.times, schedule.next, now, now)
+        if is_blocked(queue, schedule.times.missed, schedule.latest, now, figures_of):
+            return replace(schedule, problem="", retry_at=min(retry_at, following.timestamp()))
+        outgoing = [message_for(schedule, tick_id(schedule.name, time)) for time in due]
+    except Exception as error:  # A deploy may mend it. The others must not wait for that.
+        if schedule.problem != problem_of(error):
+            log.exception("the schedule %r cannot enqueue its job", schedule.name)
+        return replace(schedule, problem=problem_of(error), retry_at=retry_at)
+    if outgoing:
+        messages[queue.name] += outgoing
+    return replace(schedule, next=following, latest=due[-1] if due else schedule.latest, problem="", retry_at=None)
+
+
+def _carry_over(before: StoredSchedule, after: StoredSchedule, found: StoredSchedule | None) -> StoredSchedule | None:
+    """Records an enqueued run in a schedule that was changed during the sweep."""
+    if found is None:
+        return None
+    following = after.next if (found.times, found.next) == (before.times, before.next) else found.next
+    return replace(found, next=following, latest=after.latest)
+
+
+def message_for(schedule: StoredSchedule, event_id: str) -> Message:
+    """Returns an event of the schedule's job. Raises UnknownQueue, WrongPayload, and what an ``upgrade`` raises."""
+    queue, payload = find_queue(schedule.job), schedule.payload
+    if schedule.version > queue.version:
+        raise NeedsNewerCode(f"its arguments have version {schedule.version}, and this code has {queue.version}")
+    if schedule.version < queue.version and queue.upgrade is not None:
+        payload = queue.upgrade(parse(to_json(payload)), schedule.version)
+    return new_message(queue.for_calls() if schedule.is_call else queue, payload, event_id)

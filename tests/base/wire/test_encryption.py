@@ -1,0 +1,219 @@
+"""Secrets arrive, and their plain text is stored nowhere."""
+
+import logging
+from dataclasses import dataclass
+from datetime import date
+from typing import Annotated, Any
+
+import msgspec
+import pydantic
+import pytest
+from cryptography.fernet import Fernet
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretBytes, SecretStr, field_serializer
+
+from postroom import NeedsNewerCode, Run, Secret, flow, job, notify_flow
+from postroom.base.wire.codec import Codec, arguments_type
+from postroom.base.wire.encryption import MARKER, masked_json
+from postroom.base.wire.values import ANY, ValueType
+from postroom.errors import SettingsError, WrongPayload
+
+pytestmark = pytest.mark.usefixtures("own_registry")
+
+KEY, OTHER_KEY = (Fernet.generate_key().decode() for _ in range(2))
+PLAIN = "blue-teapot-7"
+VARIABLE = "POSTROOM_ENCRYPTION_KEYS"
+
+
+@pytest.fixture(autouse=True)
+def key(monkeypatch):
+    monkeypatch.setenv(VARIABLE, KEY)
+
+
+class Account(BaseModel):
+    email: str
+    password: SecretStr
+
+
+class Strict(BaseModel):
+    model_config = ConfigDict(strict=True, frozen=True)
+    since: date
+    ports: dict[int, tuple[int, int]]
+    token: Annotated[SecretStr, Field(alias="apiToken", min_length=12)]
+
+
+class Revealing(BaseModel):
+    """The usual way to get a secret through a queue that knows none."""
+
+    password: SecretStr
+
+    @field_serializer("password")
+    def reveal(self, password):
+        return password.get_secret_value()
+
+
+class Ours(BaseModel):
+    token: Secret | None = None
+
+
+@dataclass
+class Login:
+    user: str
+    token: Secret
+
+
+@dataclass
+class Mixed:
+    account: Account
+    pin: SecretStr
+
+
+class Hook(msgspec.Struct):
+    tokens: dict[int, Secret]
+
+
+ACCOUNT = Account(email="ada@example.com", password=PLAIN)
+VALUES = [
+    (Secret, Secret(PLAIN)),
+    (Secret | None, Secret(PLAIN)),
+    (SecretStr, SecretStr(PLAIN)),
+    (SecretBytes, SecretBytes(b"\xff" + PLAIN.encode())),
+    (list[SecretStr], [SecretStr(PLAIN), SecretStr("")]),
+    (Account, ACCOUNT),
+    (dict[str, list[Account]], {"team": [ACCOUNT]}),
+    (Strict, Strict(since=date(2027, 1, 1), ports={1: (2, 3)}, apiToken=SecretStr(PLAIN))),
+    (Revealing, Revealing(password=PLAIN)),
+    (RootModel[list[SecretStr]], RootModel[list[SecretStr]]([PLAIN])),
+    (Ours, Ours(token=PLAIN)),
+    (Login, Login("ada", Secret(PLAIN))),
+    (Mixed, Mixed(ACCOUNT, SecretStr(PLAIN))),
+    (Hook, Hook({7: Secret(PLAIN)})),
+    (Any, Secret(PLAIN)),
+    (dict[str, Any], {"password": SecretStr(PLAIN)}),
+]
+if hasattr(pydantic, "Secret"):
+    VALUES.append((pydantic.Secret[list[str]], pydantic.Secret[list[str]]([PLAIN])))
+
+
+@pytest.mark.parametrize(("annotation", "value"), VALUES, ids=lambda part: getattr(part, "__name__", ""))
+def test_a_secret_arrives_as_a_payload_an_argument_and_a_result(annotation, value):
+    payload, arguments = Codec(annotation), Codec(arguments_type("call", {"value": annotation}))
+    stored = ValueType(annotation).store(value, 1 << 20)
+    bodies = payload.encode("q", value), arguments.encode("q", {"value": value}), stored.body
+    assert [body for body in bodies if PLAIN.encode() in body or MARKER not in body] == []
+    assert payload.decode(bodies[0]) == value
+    assert arguments.decode(bodies[1]) == {"value": value}
+    assert ValueType(annotation).decode(stored.body, stored.shape) == value
+
+
+@pytest.mark.parametrize(
+    ("annotation", "given_value", "arriving"),
+    [
+        (Secret, PLAIN, Secret(PLAIN)),
+        (SecretStr, PLAIN, SecretStr(PLAIN)),
+        (SecretStr, Secret(PLAIN), SecretStr(PLAIN)),
+        (Account, {"email": "ada@example.com", "password": PLAIN}, ACCOUNT),
+        (Login, {"user": "ada", "token": PLAIN}, Login("ada", Secret(PLAIN))),
+    ],
+)
+def test_a_plain_value_for_a_secret_is_encrypted_too(annotation, given_value, arriving):
+    codec = Codec(arguments_type("call", {"value": annotation}))
+    body = codec.encode("q", {"value": given_value})
+    assert PLAIN.encode() not in body
+    assert codec.decode(body) == {"value": arriving}
+
+
+@settings(derandomize=True, max_examples=60, deadline=None)
+@given(st.text(st.characters(codec="utf-8")), st.text(st.characters(codec="utf-8")))
+def test_any_text_arrives_beside_any_other(name, password):
+    codec = Codec(Login)
+    for user in (name, f'{{"postroom-secret":"{name}"}}'):
+        body = codec.encode("q", Login(user, Secret(password)))
+        assert codec.decode(body) == Login(user, Secret(password))
+        assert msgspec.json.decode(masked_json(body)) == {"user": user, "token": "**********"}
+
+
+def test_a_token_never_becomes_plain_text():
+    token = msgspec.json.decode(ANY.store(Secret(PLAIN), 1000).body)
+    for annotation, value in ((Login, {"user": token, "token": "x"}), (str, token), (dict[str, str], {"a": token})):
+        with pytest.raises(WrongPayload):
+            Codec(annotation).encode("q", value)
+
+
+def test_a_cut_off_token_is_masked():
+    body = Codec(Login).encode("q", Login("ada", Secret(PLAIN)))
+    assert masked_json(body[:60]) == b'{"user":"ada","token":"**********"'
+
+
+def test_keys_rotate_and_an_event_waits_for_its_key(monkeypatch):
+    codec = Codec(Account)
+    body = codec.encode("q", ACCOUNT)
+    monkeypatch.setenv(VARIABLE, f"{OTHER_KEY}, {KEY}")
+    assert codec.decode(body) == ACCOUNT
+    newer = codec.encode("q", ACCOUNT)
+    for keys in (KEY, ""):
+        monkeypatch.setenv(VARIABLE, keys)
+        with pytest.raises(NeedsNewerCode, match="encryption_keys"):
+            codec.decode(newer)
+
+
+def test_a_wrong_key_is_refused_without_being_shown(monkeypatch):
+    monkeypatch.setenv(VARIABLE, "hunter2")
+    with pytest.raises(SettingsError, match="must be Fernet keys") as refusal:
+        Codec(Secret).encode("q", Secret(PLAIN))
+    assert "hunter2" not in str(refusal.value)
+
+
+def test_without_a_key_no_secret_turns_into_asterisks(postroom, monkeypatch, caplog):
+    monkeypatch.delenv(VARIABLE)
+    seen = []
+    with caplog.at_level(logging.WARNING):
+
+        @job
+        def create(account: Account, token: Secret | None = None) -> None:
+            seen.append(account.model_dump_json())
+            account.password.get_secret_value()
+
+    assert "create takes a secret" in caplog.text
+    assert VARIABLE in caplog.text
+    for token in (PLAIN, Secret(PLAIN)):
+        with pytest.raises(WrongPayload, match="encryption_keys"):
+            create.enqueue(ACCOUNT, token)
+    create.enqueue(ACCOUNT)
+    with pytest.raises(SettingsError, match=r"stored as asterisks.*encryption_keys"):
+        postroom.drain()
+    assert seen == ['{"email":"ada@example.com","password":"**********"}']
+
+
+def test_without_a_key_a_model_that_reveals_its_secret_works_as_in_0_4(monkeypatch):
+    monkeypatch.delenv(VARIABLE)
+    codec = Codec(Revealing)
+    assert codec.decode(codec.encode("q", Revealing(password=PLAIN))).password.get_secret_value() == PLAIN
+
+
+def new_account() -> Account:
+    return ACCOUNT
+
+
+def untyped(secret):
+    return {"since": date(2027, 1, 1), "secret": secret}
+
+
+def reverse(account: Account) -> SecretStr:
+    return SecretStr(account.password.get_secret_value()[::-1])
+
+
+def test_secrets_pass_through_a_flow(postroom):
+    @flow
+    def onboard(run: Run, token: Secret) -> list[Secret]:
+        account = run.step(new_account)
+        (reversed_password,) = run.each(reverse, [account])
+        (passed,) = run.each(untyped, [token])
+        notified = run.wait_for("code")
+        return [account.password, reversed_password, passed["secret"], notified]
+
+    flow_id = onboard.enqueue("a")
+    notify_flow(onboard, flow_id, "code", Secret("b"))
+    assert onboard.result(flow_id) == [Secret(PLAIN), Secret(PLAIN[::-1]), Secret("a"), Secret("b")]
+    assert onboard.status(flow_id).result == ["**********"] * 4

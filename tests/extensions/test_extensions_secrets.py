@@ -1,0 +1,87 @@
+"""A secret's plain text is in no store, no log, no command's output and no page."""
+
+import re
+import subprocess
+import sys
+
+import httpx
+import pytest
+
+from postroom.base.wire.reserved_names import SCHEDULES
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
+from testbed.written import whole_lines
+from tests.extensions.conftest import SAAS
+
+PASSWORD, TOKEN = "blue-teapot-7", "green-kettle-42"
+MAX_PAGES = 120
+
+
+def stored_bytes(stage, request):
+    """Yields everything that the broker and the application's database have on disk."""
+    folders = [stage.folder]
+    if stage.url.startswith("amqp"):
+        folders.append(request.getfixturevalue("rabbit_node").folder)
+    elif stage.url.startswith("postgres"):
+        dump = request.getfixturevalue("postgres_server").dump(stage.url.partition("?")[0].rpartition("/")[2])
+        yield dump
+        yield from (bytes.fromhex(found.decode()) for found in re.findall(rb"\\x((?:[0-9a-f]{2})+)", dump))
+    for folder in folders:
+        for path in folder.rglob("*"):
+            if path.is_file():
+                yield path.read_bytes()
+
+
+def pages_of_dashboard(stage):
+    server = stage.start("-u", "-m", "postroom", "dashboard", "--app", SAAS, "--listen", str(free_ports(1)[0]))
+    stage.until(lambda: "http://" in stage.log(server))
+    pending = [httpx.URL(re.search(r"http://\S+", stage.log(server))[0])]
+    with httpx.Client(follow_redirects=True, timeout=PATIENCE) as client:
+        for url in pending:
+            page = client.get(url)
+            yield page.text
+            links = (
+                page.url.join(link.replace("&amp;", "&"))
+                for link in re.findall(r'<a [^>]*href="(/[^"#]*)', page.text)
+            )
+            pending += [link for link in dict.fromkeys(links) if link not in pending][: MAX_PAGES - len(pending)]
+
+
+@pytest.mark.slow
+def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhere, saas, request):
+    def command(*words):
+        arguments = [sys.executable, "-m", "postroom", *words, "--app", SAAS]
+        return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
+
+    def lengths():
+        return whole_lines(anywhere.folder / "lengths")
+
+    account = saas.Account(email="ada@example.com", password=PASSWORD)
+    with saas.Session.begin() as session:  # through the outbox
+        ids = [saas.sign_up.with_options(connection=session).enqueue(account, TOKEN, fails) for fails in (0, 1, 2, 2)]
+    flow_id = saas.onboard.enqueue(account)
+    saas.sign_up.with_options(delay=3600).enqueue(account, TOKEN, 0)
+    saas.schedules.set("weekly", saas.sign_up, {"account": account, "token": TOKEN, "fails": 0}, every="300d")
+    anywhere.consumer("--all", app=SAAS)
+    anywhere.until(lambda: len(lengths()) == 3 and len(anywhere.dead("sign_up")) == 2)
+    anywhere.open_gate()
+    command("dead", "requeue", "sign_up", ids[2])
+    anywhere.until(lambda: saas.schedules.get("weekly"))
+    for event_id in (*ids[:3], saas.schedules.run_now("weekly")):
+        assert saas.sign_up.result(event_id, PATIENCE) == account
+    assert sorted(lengths()) == ["13 15"] * 4 + ["13 flow"]
+    anywhere.until(lambda: ids[0] in command("search", "ada@example.com"))
+
+    texts = [command("event", event_id) for event_id in (*ids, flow_id)]
+    texts += [command("dead", "show", "sign_up", ids[3]), command("search", "--queue", SCHEDULES), command("doctor")]
+    assert '"password": "**********"' in texts[0]
+    pages = list(pages_of_dashboard(anywhere))
+    assert any("password" in page and "**********" in page for page in pages)
+    assert any("weekly" in page and "run time" in page for page in pages)
+    shown = [re.sub(r"(?s)<textarea.*?</textarea>", "", text) for text in (*texts, *pages)]
+    assert [text for text in shown if "postroom-secret" in text] == []
+    stored = list(stored_bytes(anywhere, request))
+    assert any(b"postroom-secret" in content for content in stored)
+    for secret in (PASSWORD, TOKEN):
+        assert not any(secret.encode() in content for content in stored)
+        assert not any(secret in text for text in (*texts, *pages, anywhere.log()))
