@@ -22,6 +22,7 @@ from postroom.base.policy.key_backlog import backlog_of
 from postroom.base.policy.line_rows import Row, decode_head
 from postroom.base.policy.lines import DUPLICATES, Arrival, Claimed, Lines, Taken
 from postroom.base.policy.report import KeyBacklog
+from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
 from .session import Delivery, KeyDemand
@@ -143,6 +144,7 @@ class KeyedSubscription:
         self._held: set[int] = set()
         self._deleted: set[int] = set()
         self._retries: dict[int, float] = {}
+        self._unstarted: set[int] = set()
         self._load = 0
         self._batch_size = FIRST_BATCH_SIZE
         self._conflicts = 0
@@ -196,6 +198,11 @@ class KeyedSubscription:
         """Reports an event that is retried in place in ``delay`` seconds."""
         self._retries[number] = delay
         self.returned([number])
+
+    def rescheduling(self, number: int, headers: Headers) -> None:
+        """Reports an event that is about to get these headers. One that waits for newer code has used no rate."""
+        if h.NEWER_SINCE in headers:
+            self._unstarted.add(number)
 
     def halve_batch(self) -> bool:
         """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
@@ -290,6 +297,7 @@ class KeyedSubscription:
             lines.reconcile(absent, self.store.claims())
             self._reconciled_at = standing.now
         gone = lines.hand(holder).keys() - self._held
+        lines.refund(holder, gone & self._unstarted)
         lines.release(holder, gone & self._deleted)
         for number in gone - self._deleted:
             if number in self._retries:
@@ -346,6 +354,7 @@ class KeyedSubscription:
 
     def _received(self, taken: Sequence[Taken], deliveries: Mapping[int, Delivery]) -> None:
         """Records the result of a committed round."""
+        self._unstarted &= self._held
         self._held.update(deliveries)
         self._retries.clear()
         self._deleted = {event.number for event in taken} - deliveries.keys()  # they were cancelled

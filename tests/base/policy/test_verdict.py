@@ -242,9 +242,8 @@ def test_a_request_that_fails_is_done(kind: FailureKind) -> None:
 
 
 def test_a_request_is_retried_up_to_its_deadline() -> None:
-    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(
-        message(generation=1, retries=1, **ASKED).headers, 9.9
-    )
+    retried = message(generation=1, retries=1, last_error="ValueError: no", **ASKED)
+    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(retried.headers, 9.9)
     assert after(FailureKind.RETRY, message(**ASKED), 10.0) == Ack()
     assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), Reschedule)
 

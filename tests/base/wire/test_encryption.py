@@ -53,6 +53,15 @@ class Revealing(BaseModel):
         return password.get_secret_value()
 
 
+class Computing(BaseModel):
+    key: SecretStr
+
+    @pydantic.computed_field
+    @property
+    def header(self) -> str:
+        return f"Bearer {self.key.get_secret_value()}"
+
+
 class Ours(BaseModel):
     token: Secret | None = None
 
@@ -85,6 +94,7 @@ VALUES = [
     (Strict, Strict(since=date(2027, 1, 1), ports={1: (2, 3)}, apiToken=SecretStr(PLAIN))),
     (Revealing, Revealing(password=PLAIN)),
     (RootModel[list[SecretStr]], RootModel[list[SecretStr]]([PLAIN])),
+    (Computing, Computing(key=PLAIN)),
     (Ours, Ours(token=PLAIN)),
     (Login, Login("ada", Secret(PLAIN))),
     (Mixed, Mixed(ACCOUNT, SecretStr(PLAIN))),
@@ -217,3 +227,12 @@ def test_secrets_pass_through_a_flow(postroom):
     notify_flow(onboard, flow_id, "code", Secret("b"))
     assert onboard.result(flow_id) == [Secret(PLAIN), Secret(PLAIN[::-1]), Secret("a"), Secret("b")]
     assert onboard.status(flow_id).result == ["**********"] * 4
+
+
+def test_a_plain_value_for_a_parallel_step_is_encrypted(postroom):
+    @flow
+    def onboard(run: Run) -> list[SecretStr]:
+        return run.each(reverse, [{"email": "ada@example.com", "password": PLAIN}])
+
+    assert onboard.result(onboard.enqueue()) == [SecretStr(PLAIN[::-1])]
+    assert PLAIN not in repr(postroom.published("onboard.steps"))

@@ -134,7 +134,7 @@ def event_with_a_key(scene: Scene) -> Ended:
         scene.consumer.ack([delivered[each.id]])
     eventually(lambda: not scene.count(f"events WHERE id = '{sent[2].id}'"), "the other key goes on", SOON)
     assert scene.count("events") == 2
-    return lambda: not scene.count("events") and not scene.count("claims")
+    return lambda: not scene.count("events") and not scene.broker.figures(ordered).in_hand
 
 
 def dead_letter(scene: Scene) -> Ended:

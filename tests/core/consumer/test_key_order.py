@@ -153,6 +153,7 @@ def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_pla
         consumer = stage.consumer("--queue", "ordered", app=APP)
         stage.until(lambda: "runs again in" in stage.log(consumer))  # noqa: B023
         assert stage.stop(consumer) == 0
+        assert stage.broker.make_due("ordered", lambda _: True) == 1
     stage.consumer("--queue", "ordered", app=APP)
     stage.until(lambda: stage.ns() == ["a-1"] and stage.empty("ordered"))
     assert [effect["attempt"] for effect in stage.effects("begin")] == [1, 2, 3, 1]

@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
+from cryptography.fernet import Fernet
 
-from postroom import Queue, Run, Schedules, Tick, cron, current_event, flow, job, queue_json_publish
+from postroom import Queue, Run, Schedules, Secret, Tick, cron, current_event, flow, job, queue_json_publish
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
@@ -57,6 +58,7 @@ def test_a_schedule_is_set_listed_paused_resumed_and_deleted(postroom, schedules
     assert [schedule.paused for schedule in schedules.list()] == [False, True]
 
     schedules.pause("acme/weekly")
+    schedules.set("acme/weekly", report, {"customer": 7}, every=monday)
     sweep(postroom, after=8 * 86400)
     assert report.ran == []
     schedules.resume("acme/weekly")
@@ -133,6 +135,23 @@ def test_a_broken_schedule_stops_no_other_and_is_a_problem(postroom, schedules, 
     assert "UnknownQueue" in schedules.get("broken").problem
     (problem,) = schedule_problems.late_or_broken(schedule_problems.read(broker()), {})
     assert (problem.subject, problem.state.value) == ("schedule broken", "schedule-broken")
+
+
+def test_a_run_encrypts_the_arguments_with_the_newest_key(postroom, schedules, monkeypatch):
+    old, new = (Fernet.generate_key().decode() for _ in range(2))
+    monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", old)
+    ran = []
+
+    @job
+    def sync(token: Secret) -> None:
+        ran.append(token.get_secret_value())
+
+    schedules.set("sync", sync, {"token": "blue"}, every="1h")
+    postroom.drain()
+    for keys in (f"{new},{old}", new):
+        monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", keys)
+        sweep(postroom, after=3600)
+    assert (ran, schedules.get("sync").arguments) == (["blue", "blue"], {"token": "**********"})
 
 
 def test_mistakes_are_refused_at_once(postroom, schedules, report):

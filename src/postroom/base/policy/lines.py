@@ -394,6 +394,14 @@ class Lines:
                 line.kept = None
             self._offer_path(held.path)
 
+    def refund(self, holder: int, numbers: Iterable[int]) -> None:
+        """Gives the rates back the starts of held events that could not run."""
+        hand = self.hand(holder)
+        for path in (hand[number].path for number in numbers if number in hand):
+            for name in () if path == (DUPLICATES,) else (QUEUE, *path):
+                if interval := self._limits[name[:1]][1]:
+                    self._line(name).next_start -= interval
+
     def put_back(self, holder: int, number: int, returns: int | None = None, delay: float = 0.0) -> None:
         """Returns an event of a session to the front of its line, and closes that line for ``delay`` seconds.
         ``returns`` replaces its count of deliveries without an outcome."""

@@ -55,6 +55,14 @@ def field_names(cls: type) -> list[str]:
         return []
 
 
+def field_types(cls: type) -> list[Any]:
+    """Returns the types of a class's annotated attributes, or an empty list if they cannot be read."""
+    try:
+        return list(get_type_hints(cls).values())
+    except (NameError, TypeError):
+        return []
+
+
 def without_metadata(hint: Any) -> Any:
     """Returns a type without its ``Annotated``, at any depth."""
     return get_type_hints(SimpleNamespace(__annotations__={"hint": hint}))["hint"]

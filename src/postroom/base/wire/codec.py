@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, TypeVar, cast, get_args
 
 import msgspec
 
+from postroom.base.system.annotations import field_types
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
@@ -274,7 +275,10 @@ class Codec(Generic[P]):
         first: bytes | None = None
         # First as pydantic writes it by default, because other programs may read the computed fields. Last with the
         # aliases, for pydantic before 2.11.
-        for form in ({}, {"round_trip": True, "by_alias": False}, {"round_trip": True, "by_alias": True}):
+        forms = [{}, {"round_trip": True, "by_alias": False}, {"round_trip": True, "by_alias": True}]
+        if self.has_secrets and encryption.has_key():
+            del forms[0]  # A computed field may contain a secret's value.
+        for form in forms:
             try:
                 body = cast(bytes, payload.model_dump_json(**form).encode())
             except ValueError as error:
@@ -331,7 +335,7 @@ def _classes_in(annotation: Any) -> set[Any]:
     """Returns the models and dataclasses that an annotation names, also in the fields of a TypedDict."""
     found, pending = set(), [annotation]
     if hasattr(annotation, "__required_keys__"):
-        pending = list(annotation.__annotations__.values())
+        pending = field_types(annotation)
     for part in pending:
         part = getattr(part, "__value__", part)
         if is_pydantic(part) or hasattr(part, "__dataclass_fields__"):

@@ -2,10 +2,10 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin
 
+from postroom.base.system.annotations import field_types
 from postroom.errors import SettingsError
 
 MASK: Final = "**********"
@@ -13,6 +13,7 @@ MASK: Final = "**********"
 
 SET_A_KEY: Final = "set encryption_keys (POSTROOM_ENCRYPTION_KEYS) to a key from Fernet.generate_key()"
 
+_annotated_types: Final = lru_cache(1000)(field_types)
 _FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__")
 
 
@@ -91,14 +92,8 @@ def _field_types(cls: Any) -> list[Any]:
     if hasattr(cls, "model_fields"):
         return [field.annotation for field in cls.model_fields.values()]
     if any(hasattr(cls, name) for name in (*_FIELD_ATTRIBUTES, "__attrs_attrs__", "__required_keys__", "_fields")):
-        with suppress(NameError, TypeError):  # The codec reports annotations that cannot be read.
-            return _type_hints(cls)
+        return _annotated_types(cls)
     return []
-
-
-@lru_cache(1000)
-def _type_hints(cls: type) -> list[Any]:
-    return list(get_type_hints(cls).values())
 
 
 def secrets_in(value: Any) -> Iterator[Any]:

@@ -105,6 +105,7 @@ class ValueType:
         self.annotation = annotation
         self._is_vague = _is_vague(annotation)
         self._codec: Codec[dict[str, Any]] = Codec(arguments_type(name_of(annotation), {"result": annotation}))
+        self.has_secrets = self._codec.has_secrets
         by_pydantic = decoded_by_pydantic(self._codec.type)
         if not by_pydantic and annotation is not object:
             refuse_unknown(annotation)

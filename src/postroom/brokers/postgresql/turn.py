@@ -202,6 +202,8 @@ class Turn:
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
+        if queue in self._keyed:
+            self._keyed[queue].rescheduling(event_number(self._in_hand[seq].lane, seq), headers)
         if delay > 0:
             return self._move(
                 claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < NOTIFY_HORIZON else None
@@ -209,7 +211,9 @@ class Turn:
         return self._move(claims.REQUEUE, seq, (encoded(headers),), queue)
 
     def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
-        self._keyed[queue].retried(event_number(self._in_hand[seq].lane, seq), delay)
+        number = event_number(self._in_hand[seq].lane, seq)
+        self._keyed[queue].rescheduling(number, headers)
+        self._keyed[queue].retried(number, delay)
         change = self.note([seq], headers)
         self.give_back({queue: [seq]})
         return change

@@ -22,6 +22,7 @@ from postroom.extend import current, is_own_package
 
 LAMBDA: Final = "<lambda>"
 _MISSING: Final = object()
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 def name_of(function: Callable[..., Any]) -> str:
@@ -208,10 +209,27 @@ def typed(
         args, kwargs = restored([args, kwargs], shape)
     bound = declared.bind(*args, **kwargs)
     for name, value in bound.arguments.items():
-        if declared.parameters[name].kind not in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD):
+        if declared.parameters[name].kind not in _VARIADIC:
             its = _type(function, name)
             bound.arguments[name] = value if its is ANY else its.decode(*ANY.encode(value, sys.maxsize))
     return bound
+
+
+def with_secrets(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]
+) -> tuple[Sequence[Any], dict[str, Any]]:
+    """Returns the arguments with a secret in the place of each plain value that the function takes as one, so that it
+    is encrypted. Raises WrongReply if such an argument does not fit."""
+    try:
+        bound = _signature(function).bind(*args, **kwargs)
+        types = {name: _type(function, name) for name in bound.arguments}
+    except (TypeError, ValueError, DeclarationError):  # The step's worker reports this.
+        return args, kwargs
+    secret_names = [name for name, value_type in types.items() if value_type.has_secrets]
+    for name in secret_names:
+        if bound.signature.parameters[name].kind not in _VARIADIC:
+            bound.arguments[name] = types[name].decode(*types[name].encode(bound.arguments[name], sys.maxsize))
+    return (bound.args, bound.kwargs) if secret_names else (args, kwargs)
 
 
 def as_json(value: Any) -> Any:

@@ -27,7 +27,7 @@ from postroom.extensions.results.retrying import retry_while_unavailable
 from .definition import Definition, StepOptions
 from .exactly_once import check_step
 from .fingerprint import Source
-from .functions import as_json, location_of, name_of, reference, result_type, result_type_of_worker
+from .functions import as_json, location_of, name_of, reference, result_type, result_type_of_worker, with_secrets
 from .messages import Call, JobCall
 from .signals import has_flow
 from .step_call import StepCall
@@ -104,11 +104,12 @@ class Items(Struct):
     def events(self, attempt: Attempt) -> list[Outgoing]:
         """Returns the items' events, which inherit the flow's headers, priority and tenant. Raises WrongPayload."""
         own_headers = attempt.messages[0].headers
+        functions = {location_of(function): function for function in self.functions}
         events = []
         for item, payload in enumerate(self.payloads, 1):
             headers = attempt.events[0].headers
             if (job := self.jobs.get(item)) is None:
-                queue, payload = self.queue, self._portable(payload)
+                queue, payload = self.queue, self._portable(payload, functions)
             else:
                 if not job.is_flow:
                     headers = headers | self._job_headers(payload.once)
@@ -126,10 +127,15 @@ class Items(Struct):
             headers[h.TIMEOUT] = float(self.options.timeout)
         return headers
 
-    def _portable(self, payload: Any) -> Any:
+    def _portable(self, payload: Any, functions: dict[str, Callable[..., Any]]) -> Any:
         if not isinstance(payload, Call):
             return payload
-        arguments = [payload.args, payload.kwargs]
+        arguments: list[Any] = [payload.args, payload.kwargs]
+        if (function := functions.get(payload.function)) is not None:
+            try:
+                arguments = list(with_secrets(function, payload.args, payload.kwargs))
+            except WrongReply as error:
+                raise WrongPayload(f"an argument of the step {payload.function} is wrong: {error}") from error
         with suppress(WrongReply, WrongPayload):  # the queue's codec says better what is wrong
             args, kwargs = as_json(arguments)
             max_attempts, timeout = self.options.max_attempts or UNSET, self.options.timeout or UNSET

@@ -6,8 +6,10 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cache
 from hashlib import blake2b
 from itertools import cycle
+from threading import current_thread, main_thread
 from typing import Any, Final
 
 from msgspec import Struct, structs
@@ -17,7 +19,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
 from postroom.base.wire.reply import WrongReply, encoded
 from postroom.errors import DeclarationError, WrongPayload
-from postroom.extend import Attempt, current, running
+from postroom.extend import Attempt, current, current_event, running
 from postroom.extensions.flows.step_key import step_key_in
 from postroom.extensions.results.outcomes import retention
 from postroom.extensions.results.results import results
@@ -70,6 +72,8 @@ def write_output(value: Any) -> None:
     except WrongReply as error:
         raise WrongPayload(str(error).replace("the result", "a chunk of output", 1)) from error
     if (attempt := running.get()) is None:
+        if current_thread() is not main_thread():
+            _warn_unless_called_directly()
         return
     in_flow = part_in_flow.get()
     if attempt.output is None:
@@ -80,6 +84,21 @@ def write_output(value: Any) -> None:
     part = writer.own_part if in_flow is None else in_flow()
     if part is not None:
         writer.write(part, chunk)
+
+
+def _warn_unless_called_directly() -> None:
+    try:
+        current_event()
+    except LookupError:
+        _warn_once()
+
+
+@cache
+def _warn_once() -> None:
+    log.warning(
+        "write_output was called on a thread that belongs to no job, so the chunk is discarded. In a thread pool, "
+        "submit contextvars.copy_context().run with your function"
+    )
 
 
 def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":

@@ -7,10 +7,10 @@ from typing import Any, Final
 from postroom.base.schedules.schedule_times import Missed, Schedule, schedule_of
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import parse, to_json
+from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.response import ResponseStruct
 from postroom.base.wire.tick_ids import tick_id
-from postroom.base.wire.values import ANY
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import (
     Queue,
@@ -39,10 +39,11 @@ class ScheduleInfo(ResponseStruct, frozen=True):
     Attributes:
         name: Its name.
         job: The name of its job or flow.
-        arguments: The arguments, as JSON data.
+        arguments: The arguments, as JSON data in which secrets are masked.
         every: Its interval, or its cron expression and time zone, as a text for people.
         next: When it is due, in UTC. None while it is paused.
         latest: The time for which its job was last enqueued, or None.
+        paused: Whether it is paused.
         problem: Why its job cannot be enqueued, or an empty string.
     """
 
@@ -52,11 +53,8 @@ class ScheduleInfo(ResponseStruct, frozen=True):
     every: str
     next: datetime | None
     latest: datetime | None
+    paused: bool
     problem: str
-
-    @property
-    def paused(self) -> bool:
-        return self.next is None
 
 
 class Schedules:
@@ -86,7 +84,7 @@ class Schedules:
         *,
         every: Every,
         missed: Missed = "latest",
-        paused: bool = False,
+        paused: bool | None = None,
         connection: Any = None,
     ) -> None:
         """Creates or replaces a schedule. If its times stay the same, so does its next run.
@@ -97,7 +95,7 @@ class Schedules:
             arguments: Its arguments, by their names.
             every: ``"5m"``, a timedelta, or ``cron("0 7 * * mon", timezone="Europe/Berlin")``.
             missed: What runs after an outage: the ``"latest"`` time, ``"all"`` or ``"none"``.
-            paused: The schedule does not run until ``resume``.
+            paused: Pauses or resumes it too. By default, a paused schedule stays paused.
             connection: As for ``queue_json_publish``.
 
         Raises:
@@ -127,7 +125,7 @@ class Schedules:
         *,
         every: Every,
         missed: Missed = "latest",
-        paused: bool = False,
+        paused: bool | None = None,
         connection: Any = None,
     ) -> None:
         """Does what ``set`` does, from async code."""
@@ -151,8 +149,14 @@ class Schedules:
 
     def run_now(self, name: str) -> str:
         """Enqueues a schedule's job once more, outside any transaction, and returns its id."""
-        refuse_on_a_loop("schedules.run_now", "asyncio.to_thread(schedules.run_now, name)")
+        refuse_on_a_loop("schedules.run_now", "arun_now")
         return run_now(_checked(name))
+
+    async def arun_now(self, name: str) -> str:
+        """Does what ``run_now`` does, from async code."""
+        import asyncio
+
+        return await asyncio.to_thread(self.run_now, name)
 
     def get(self, name: str) -> ScheduleInfo | None:
         """Returns the schedule with this name, or None."""
@@ -190,27 +194,31 @@ def _checked(name: str) -> str:
 
 
 def _set_event(
-    name: str, job: Any, arguments: Mapping[str, Any] | None, every: Every, missed: Missed, paused: bool
+    name: str, job: Any, arguments: Mapping[str, Any] | None, every: Every, missed: Missed, paused: bool | None
 ) -> ScheduleEvent:
     declared = declaration_of(job)
     if declared is None:
         raise PostroomError(f"schedule {_checked(name)!r} is given {job!r:.80}: pass the function of a job or a flow")
     if not isinstance(arguments, Mapping | None):
         raise WrongPayload(f"schedule {name!r} takes a dict of the job's arguments, not {type(arguments).__name__}")
-    queue, times, now = declared.queue, schedule_of(every, missed), datetime.now(UTC)
+    queue, times = declared.queue, schedule_of(every, missed)
     payload = parse(queue.encode(declared.payload_of((), arguments or {})))
-    first = None if paused else times.after(now)
     target = queue.job or queue.name
-    schedule = StoredSchedule(_checked(name), target, payload, queue.version, queue.marks_calls, times, first)
+    schedule = StoredSchedule(_checked(name), target, payload, queue.version, queue.marks_calls, times)
     message_for(
-        schedule, tick_id(name, now.replace(microsecond=0))
+        schedule, tick_id(name, datetime.now(UTC).replace(microsecond=0))
     )  # It refuses a missing key, and a name that is too long for an id.
-    return ScheduleEvent("set", name, schedule)
+    return ScheduleEvent("set", name, schedule, paused)
 
 
 def _info(schedule: StoredSchedule) -> ScheduleInfo:
-    arguments = ANY.decode(to_json(schedule.payload), "")
-    times = str(schedule.times)
     return ScheduleInfo(
-        schedule.name, schedule.job, arguments, times, schedule.next, schedule.latest, schedule.problem
+        name=schedule.name,
+        job=schedule.job,
+        arguments=parse(masked_json(to_json(schedule.payload))),
+        every=str(schedule.times),
+        next=schedule.next,
+        latest=schedule.latest,
+        paused=schedule.next is None,
+        problem=schedule.problem,
     )

@@ -17,6 +17,7 @@ from postroom.base.signals import NeedsNewerCode
 from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.message import Message
 from postroom.base.wire.tick_ids import tick_id
+from postroom.base.wire.values import ANY
 from postroom.extend import current, current_attempt, find_queue, new_message, send_messages
 
 from .publishing import FiguresOf, due_times, is_blocked, problem_of, read_figures
@@ -30,11 +31,12 @@ RETRY_INTERVAL: Final = 60.0
 
 
 class ScheduleEvent(Struct, frozen=True, omit_defaults=True):
-    """``schedule`` is given for ``set``. A sweep has no name."""
+    """``schedule`` is given for ``set``, which leaves it ``paused`` or not if that is None. A sweep has no name."""
 
     action: Literal["set", "pause", "resume", "delete", "sweep"]
     name: str = ""
     schedule: StoredSchedule | None = None
+    paused: bool | None = None
 
 
 def consume(event: ScheduleEvent) -> None:
@@ -55,7 +57,9 @@ def changed(event: ScheduleEvent, now: datetime, old: StoredSchedule | None) -> 
     if new is None:
         return None
     latest = None if old is None else old.latest
-    if event.action == "pause" or (event.action == "set" and new.next is None):
+    was_paused = old is not None and old.next is None
+    is_paused = {"pause": True, "resume": False}.get(event.action, event.paused)
+    if was_paused if is_paused is None else is_paused:
         following = None
     elif old is not None and old.next is not None and old.times == new.times:
         following = old.next
@@ -95,6 +99,7 @@ def _advance(
         due, following = due_times(schedule.times, schedule.next, now, now)
         if is_blocked(queue, schedule.times.missed, schedule.latest, now, figures_of):
             return replace(schedule, problem="", retry_at=min(retry_at, following.timestamp()))
+        payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
         outgoing = [message_for(schedule, tick_id(schedule.name, time)) for time in due]
     except Exception as error:  # A deploy may mend it. The others must not wait for that.
         if schedule.problem != problem_of(error):
@@ -102,7 +107,8 @@ def _advance(
         return replace(schedule, problem=problem_of(error), retry_at=retry_at)
     if outgoing:
         messages[queue.name] += outgoing
-    return replace(schedule, next=following, latest=due[-1] if due else schedule.latest, problem="", retry_at=None)
+    latest = due[-1] if due else schedule.latest
+    return replace(schedule, payload=payload, next=following, latest=latest, problem="", retry_at=None)
 
 
 def _carry_over(before: StoredSchedule, after: StoredSchedule, found: StoredSchedule | None) -> StoredSchedule | None:
