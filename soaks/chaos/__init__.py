@@ -9,5 +9,6 @@ Held if the history of every round keeps the promises of docs/concepts.md.
     history                    what they record
     checker, reasons, events   hold the history against the promises
     flow_checker               has the rules for flows
+    stream_checker             has those for schedules at run time and for output
     report                     describes a failure
 """

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from postroom.brokers.tables.claims import LEASE
 
-from . import flow_checker, reasons
+from . import flow_checker, reasons, stream_checker
 from .events import HARD_TIMEOUT, Event, Flow, Removal, Round, Run
 from .history import CRASH, Harm, Letter, Record, Removed, result_of
 from .plan import Plan
@@ -41,7 +41,7 @@ def check(plan: Plan, records: Sequence[Record]) -> list[Violation]:
     round = Round(plan, records)
     return [
         Violation(rule.__name__, text, [event.id for event in events])
-        for rule in (*RULES, *flow_checker.RULES)
+        for rule in (*RULES, *flow_checker.RULES, *stream_checker.RULES)
         for text, events in rule(round)
     ]
 
@@ -49,7 +49,7 @@ def check(plan: Plan, records: Sequence[Record]) -> list[Violation]:
 def is_complete(plan: Plan, records: Sequence[Record]) -> bool:
     """Whether every event and flow that must have an outcome has one."""
     round = Round(plan, records)
-    return not any(lost(round)) and not any(flow_checker.flow_lost(round))
+    return not any(any(rule(round)) for rule in (lost, flow_checker.flow_lost, stream_checker.time_missed))
 
 
 def lost(round: Round) -> Findings:

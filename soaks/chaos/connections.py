@@ -3,7 +3,7 @@
 Each round has its own limit, because one that suits the largest round would hide a leak in all the others.
 """
 
-from .plan import Plan
+from .plan import STREAM_CONCURRENCY, Plan
 from .programs import FLOW_QUEUES
 from .workloads import CELERY_PROCESSES
 
@@ -41,5 +41,7 @@ def _executors(plan: Plan, consumer: str) -> list[int]:
             executors += [plan.flows.concurrency] * QUEUES_OF_A_FLOW * len(FLOW_QUEUES)
         if plan.every:
             executors.append(1)
+        if plan.streams:
+            executors += [1] + [STREAM_CONCURRENCY] * (1 + QUEUES_OF_A_FLOW)
         apart = [each for each in plan.workloads if not each.is_task]
     return executors + [each.concurrency or 1 for each in apart for _ in range(each.processes or 1)]

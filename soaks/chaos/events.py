@@ -22,6 +22,7 @@ from .history import (
     Removed,
     Requeue,
     Retried,
+    ScheduleSet,
     State,
     StepBegan,
     Ticked,
@@ -120,6 +121,7 @@ class Round:
         self.plan = plan
         self.faults = [each for each in records if isinstance(each, Fault)]
         self.troubles = [each for each in records if isinstance(each, Trouble)]
+        self.schedules = [each for each in records if isinstance(each, ScheduleSet)]
         self.ticks = sorted((each for each in records if isinstance(each, Ticked)), key=lambda each: each.at)
         self.state = [each for each in records if isinstance(each, State)][-1]
         workloads = {each.queue: each for each in plan.workloads}

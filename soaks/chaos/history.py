@@ -109,11 +109,22 @@ class Removed(Entry):
     complete: bool = False
 
 
+class ScheduleSet(Entry):
+    """A schedule was set at run time. The call had returned at ``since`` on the wall clock."""
+
+    name: str
+    since: float
+
+
 class Ticked(Entry):
-    """The worker of the schedule has run an event, ``late`` seconds after it was due."""
+    """The worker of a schedule has run an event, ``late`` seconds after it was due."""
 
     event: str
     late: float
+
+    @property
+    def schedule(self) -> str:
+        return self.event.partition("@")[0]
 
 
 class Began(Entry):
@@ -213,7 +224,7 @@ class State(Entry):
     the steps that have rows in the tables of results, for each flow that is not dead. ``recorded``: the outcomes
     of each event in Postroom's own history, once that was read. ``gaps``: the times that it admits not to know.
     ``found``: for some events, the ids that a search for their order has returned. ``of_ada``: those that a
-    search for her address has returned."""
+    search for her address has returned. ``outputs``: the chunks of each event that writes output."""
 
     committed: set[str] = field(default_factory=set)
     effects: dict[str, int] = field(default_factory=dict)
@@ -226,9 +237,10 @@ class State(Entry):
     gaps: list[tuple[float, float]] = field(default_factory=list)
     found: dict[str, list[str]] = field(default_factory=dict)
     of_ada: list[str] = field(default_factory=list)
+    outputs: dict[str, list[str]] = field(default_factory=dict)
 
 
-Call = Publish | Answer | Cancel | Cancelled | Requeue | Retried | Remove | Removed
+Call = Publish | Answer | Cancel | Cancelled | Requeue | Retried | Remove | Removed | ScheduleSet
 Record = Started | Call | Began | StepBegan | Reached | Alive | Ended | Ticked | Fault | Trouble | State
 FILE = "history"
 REMOVERS_LOCK = "removers.lock"
@@ -266,6 +278,11 @@ class History:
 def order_of(event: str) -> str:
     """The value in an event's payload by which the operator searches for it. It does not contain the id."""
     return event.replace("-", "x")
+
+
+def chunks_of(part: str) -> list[str]:
+    """What a job or a step writes to its output."""
+    return [f"{part} {number}" for number in range(3)]
 
 
 def result_of(event: str) -> str:

@@ -10,6 +10,10 @@ from .workloads import WORKLOADS, Workload, add_removals, batches, tasks, vary_e
 FILE = "plan.json"
 SCHEDULED = "ticks"
 """The queue of the schedule."""
+STREAMING_JOB, STREAMING_FLOW = STREAMS = ("streaming-job", "streaming-flow")
+"""The queues that write output. Each has a schedule of the same name, which is set at run time."""
+STREAM_INTERVAL = 2  # whole seconds, so that the ids of the events sort by their times
+STREAM_CONCURRENCY = 2
 SIMULATED = "simulated"
 """The broker and the framework of a round of the soak ``simulation``."""
 FRAMEWORKS = ("django", "sqlalchemy", "async-sqlalchemy")
@@ -40,7 +44,7 @@ class Plan(Struct):
     and the ``unforked`` ones import the application in each executor. Some rounds have a schedule, which is due
     ``every`` so many seconds, and some an entry of Celery's ``beat`` schedule. ``options`` are further flags of
     consumers, and the ``workers`` among them run ``postroom worker``. With ``on_buried``, the application has such a
-    hook, which takes so many seconds.
+    hook, which takes so many seconds. A round with ``streams`` runs ``app/streams.py`` too.
 
     ``pause`` is the seconds between a publisher's first steps. It grows, so that a long outage does not leave a
     backlog of minutes. ``margin`` is the seconds within which an undisturbed process has told the broker what it did,
@@ -64,6 +68,7 @@ class Plan(Struct):
     beat: float | None = None
     options: dict[str, list[str]] = {}
     on_buried: float | None = None
+    streams: bool = False
     pause: float = 0.1
     margin: float = 5.0
 
@@ -151,6 +156,7 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
         vary_keys(workload, Random(f"{seed} keys {workload.queue}"))
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)
+    plan.streams = broker != SIMULATED and Random(f"{seed} streams 10").random() < 0.4
     plan.workers = [node for node in plan.consumers if Random(f"{seed} worker {node}").random() < 0.4]
     # A generator of its own, so that the rest of a plan is the same with each framework.
     plan.framework = framework or Random(f"{seed} framework 50").choice(("django", *FRAMEWORKS))

@@ -34,7 +34,7 @@ from .history import (
     Ticked,
     Trouble,
 )
-from .plan import Plan, Step
+from .plan import SCHEDULED, STREAMING_FLOW, STREAMS, Plan, Step
 from .programs import FLOW_QUEUES
 from .reasons import LOSES_CLAIMS, LOST_AFTER
 from .stage import Stage, causing
@@ -47,6 +47,7 @@ STALLED_FLOW = 600.0
 """Seconds for which a flow may pause after two consumers have held its event, as flow-failures.md says."""
 LEAST = 4.0
 """Seconds of load in a round without faults."""
+ALL_FLOWS = (*FLOW_QUEUES, STREAMING_FLOW)
 
 
 def play(stage: Stage, faults: Mapping[str, Kind], folder: Path) -> list[Record]:
@@ -64,7 +65,9 @@ def play(stage: Stage, faults: Mapping[str, Kind], folder: Path) -> list[Record]
             with stage.harming(Harm.STOP, [node]):
                 stage.stop(node)
         _wait_for_consumers(stage)
-        _wait_for_the_schedule(stage)
+        _wait_for_schedules(stage)
+        if plan.streams:
+            stage.look("unschedule")
         stage.history.write(_drain(stage))
         return stage.history.read()
 
@@ -151,15 +154,17 @@ def _wait_for_consumers(stage: Stage) -> None:
         stage.history.write(Trouble(time.monotonic(), "a consumer", f"did not subscribe to {lacking()} again"))
 
 
-def _wait_for_the_schedule(stage: Stage) -> None:
-    """After the faults, an event of the schedule must become due and run."""
+def _wait_for_schedules(stage: Stage) -> None:
+    """After the faults, an event of each schedule must become due and run."""
     since = time.monotonic()
+    names = [SCHEDULED] * bool(stage.plan.every) + list(STREAMS) * stage.plan.streams
 
-    def has_ticked() -> bool:
-        return any(isinstance(each, Ticked) and each.at - each.late > since for each in stage.history.read())
+    def lacking() -> list[str]:
+        ticks = [each for each in stage.history.read() if isinstance(each, Ticked) and each.at - each.late > since]
+        return [name for name in names if not any(tick.schedule == name for tick in ticks)]
 
-    if stage.plan.every and not until(has_ticked, STUCK, pause=0.25):
-        stage.history.write(Trouble(time.monotonic(), "the schedule", "did not go on after the faults"))
+    if names and not until(lambda: not lacking(), STUCK, pause=0.25):
+        stage.history.write(Trouble(time.monotonic(), f"the schedules {lacking()}", "did not go on after the faults"))
 
 
 def _drain(stage: Stage) -> State:
@@ -192,13 +197,14 @@ def _wait_until_drained(stage: Stage) -> bool:
     while time.monotonic() < min(progressed + stuck, began + 5 * stuck) + extra:
         state = stage.look()
         if has_lost_claims and time.monotonic() > progressed + STUCK / 2:
-            extra = max(extra, STALLED_FLOW * any(_may_be_stalled(queue, state) for queue in FLOW_QUEUES))
+            extra = max(extra, STALLED_FLOW * any(_may_be_stalled(queue, state) for queue in ALL_FLOWS))
         if _has_only_obsolete_events(state):
             state = stage.look("hasten")
-        records = [each for each in stage.history.read() if not isinstance(each, Ticked)]  # these never end
+        # The ticks of the schedule in the code never end.
+        records = [each for each in stage.history.read() if not isinstance(each, Ticked) or each.schedule in STREAMS]
         is_idle = not state.left and (stage.plan.broker != "rabbitmq" or _is_complete(stage.plan, records, state))
         # The queues are not counted at the same moment, and a flow moves between them in both directions.
-        if is_idle and (not stage.plan.flows or (was_idle and len(records) == seen)):
+        if is_idle and (not (stage.plan.flows or stage.plan.streams) or (was_idle and len(records) == seen)):
             return True
         was_idle = is_idle
         if len(records) > seen:
@@ -216,7 +222,7 @@ def _may_be_stalled(queue: str, state: State) -> bool:
 def _has_only_obsolete_events(state: State) -> bool:
     """Whether all flows have ended, and only their delayed events are left. A duplicate of a flow's event waits for
     ten minutes, in case it is needed. It must change nothing when it is due."""
-    delayed = tuple(f"delayed in {queue}" for queue in FLOW_QUEUES)
+    delayed = tuple(f"delayed in {queue}" for queue in ALL_FLOWS)
     counted = [what for what in state.left if not what.startswith("rows in")]
     return bool(counted) and all(what.startswith(delayed) for what in counted)
 

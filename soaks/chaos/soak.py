@@ -58,6 +58,7 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     """Plays and checks a round, and returns the rules that it has broken. Its folder is kept unless it has passed."""
     queues = " ".join(workload.queue for workload in plan.workloads) + " flows" * bool(plan.flows)
     queues += " schedule" * bool(plan.every) + " removals" * any(workload.removals for workload in plan.workloads)
+    queues += " streams" * plan.streams
     queues += " @job" * any(workload.is_job for workload in plan.workloads)
     queues += " shared" * any(workload.is_shared for workload in plan.workloads)
     queues += " awaited" * any(workload.awaited for workload in plan.workloads)
@@ -83,6 +84,7 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     counts["removed"] += sum(each.count for each in records if isinstance(each, Removed))
     counts["complete_erasures"] += sum(isinstance(each, Removed) and each.complete for each in records)
     counts["ticks"] += sum(isinstance(each, Ticked) for each in records)
+    counts["outputs"] += len(records[-1].outputs)
     violations = checker.check(plan, records)
     if violations:
         print(report.failure(plan, records, violations, folder), file=sys.stderr, flush=True)

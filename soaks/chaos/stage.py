@@ -1,5 +1,6 @@
 """The servers and processes of a round, and what faults can do with them."""
 
+import base64
 import contextlib
 import json
 import os
@@ -37,6 +38,7 @@ EPOCH = 1
 """The epoch of the transaction ids of the PostgreSQL on which rounds begin, so that another can have lower ones."""
 APP = "soaks.chaos.app"
 OBSERVER = "observer"
+ENCRYPTION_KEY = base64.urlsafe_b64encode(b"for soaks".ljust(32)).decode()
 
 S = TypeVar("S", bound=DatabaseServer)
 causing: ContextVar[str] = ContextVar("causing", default="end")
@@ -149,6 +151,7 @@ class Stage(ExitStack):
         return {
             **({"DJANGO_SETTINGS_MODULE": f"{APP}.settings"} if self.plan.framework == "django" else {}),
             **({"POSTROOM_CELERY": f"{APP}.celery_tasks:app"} if self.plan.tasks else {}),
+            **({"POSTROOM_ENCRYPTION_KEYS": ENCRYPTION_KEY} if self.plan.streams else {}),
             "POSTROOM_BROKER": url,
             "CHAOS_DATABASE": json.dumps(database),
             "CHAOS_NODE": node,
@@ -239,9 +242,10 @@ class Stage(ExitStack):
 
     # The state
 
-    def look(self, request: Literal["", "results", "hasten", "read"] = "") -> State:
+    def look(self, request: Literal["", "results", "hasten", "read", "unschedule"] = "") -> State:
         """Asks the observer. With ``results``, it also reads the kept results and the checkpoints. With ``hasten``,
-        it first makes the delayed events of flows due. With ``read``, it first reads the delayed events."""
+        it first makes the delayed events of flows due. With ``read``, it first reads the delayed events. With
+        ``unschedule``, it first deletes the schedules that were set at run time."""
         assert self._observer.stdin is not None
         print(request, file=self._observer.stdin, flush=True)
         state = msgspec.json.decode(self._answer(), type=State)

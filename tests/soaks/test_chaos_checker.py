@@ -25,13 +25,14 @@ from soaks.chaos.history import (
     Removed,
     Requeue,
     Retried,
+    ScheduleSet,
     State,
     StepBegan,
     Ticked,
     Trouble,
     result_of,
 )
-from soaks.chaos.plan import Plan, Pool
+from soaks.chaos.plan import STREAMING_JOB, Plan, Pool
 from soaks.chaos.programs import COMPENSATION, SYNC, TIMED_OUT, Operation, Step
 from soaks.chaos.workloads import Workload
 
@@ -577,6 +578,32 @@ class TestSchedule:
         story = Story().fault(Harm.KILL, killed)
         story.records += [Ticked(20, "tick", 0), Ticked(36, "tick", 16)]
         assert story.broken() == broken
+
+
+class TestStreams:
+    def story(self, seconds, chunks=("job 0", "job 1", "job 2")):
+        """Returns a story in which a schedule is set after a second, and then runs for these times."""
+        story = Story()
+        story.records.append(ScheduleSet(1, STREAMING_JOB, 1))
+        for second in seconds:
+            event = f"{STREAMING_JOB}@1970-01-01T00:00:{second:02}Z"
+            story.records.append(Ticked(second, event, 0))
+            story.state.outputs[event] = list(chunks)
+        return story
+
+    @pytest.mark.medium
+    @pytest.mark.parametrize(
+        ("seconds", "broken"),
+        [((2, 4, 6), []), ((4, 6), ["time_missed"]), ((2, 6), ["time_missed"]), ((2, 4, 4), ["schedule"])],
+    )
+    def test_a_schedule_runs_once_for_each_of_its_times(self, seconds, broken):
+        assert self.story(seconds).broken() == broken
+
+    @pytest.mark.medium
+    @pytest.mark.parametrize("numbers", [(0, 2), (0, 0, 1, 2), (1, 0, 2)])
+    def test_no_fault_excuses_a_wrong_output(self, numbers):
+        story = self.story([2], [f"job {number}" for number in numbers])
+        assert story.fault(Harm.KILL, 2).broken() == ["output"]
 
 
 class TestLost:

@@ -8,11 +8,12 @@ import msgspec
 
 from postroom import event_status, list_flows, queue_figures
 from postroom.base.wire.headers import NAME
+from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError
-from soaks.chaos.history import ADA, History, Publish, State
-from soaks.chaos.plan import SIMULATED
+from soaks.chaos.history import ADA, History, Publish, State, Ticked
+from soaks.chaos.plan import SIMULATED, STREAMING_FLOW, STREAMING_JOB, STREAMS
 from testbed.apps.record import folder
 
 from . import workers  # noqa: F401 - event_status must know which workers keep results
@@ -21,8 +22,13 @@ from .database import database
 from .flows import FLOWS
 from .queues import PLAN, WORKLOADS
 
+if PLAN.streams:
+    from . import streams
+
 UNFINISHED = ("running", "waiting", "sleeping")
-QUEUES_OF_FLOWS = [name + suffix for name in FLOWS for suffix in ("", ".steps", ".signals")]
+ALL_FLOWS = [*FLOWS, STREAMING_FLOW] if PLAN.streams else list(FLOWS)
+OTHER_QUEUES = [SCHEDULES, STREAMING_JOB] if PLAN.streams else []
+QUEUES_OF_FLOWS = [name + suffix for name in ALL_FLOWS for suffix in ("", ".steps", ".signals")]
 SEARCHES = 1 if PLAN.broker == SIMULATED else 5
 """How many dead letters, and how many other events, are searched for in the end."""
 
@@ -31,6 +37,8 @@ history = History(folder())
 
 def main() -> None:
     database.create_tables()
+    if PLAN.streams:
+        streams.set_schedules()
     database.close()
     print("ready", flush=True)
     for line in sys.stdin:
@@ -44,6 +52,8 @@ def look_again_and_again(request: str = "") -> State:
         try:
             if request == "hasten":
                 hasten()
+            if request == "unschedule":
+                streams.delete_schedules()
             for queue in WORKLOADS if request == "read" else ():
                 for _, event in broker().peek_delayed(queue, 2):
                     broker().find(queue, event.id)
@@ -66,14 +76,14 @@ def look(results: bool) -> State:
     # In the order in which an event passes them, so that none is missed.
     ((left,),) = database.rows("SELECT count(*) FROM postroom_outbox")
     counts = {"in the outbox": left}
-    for queue, figures in queue_figures(*WORKLOADS, *QUEUES_OF_FLOWS).items():
+    for queue, figures in queue_figures(*WORKLOADS, *QUEUES_OF_FLOWS, *OTHER_QUEUES).items():
         counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
         state.consumers[queue] = figures.consumers
         state.dead += dead_letters(queue) if figures.dead else []
     if results and PLAN.beat:  # beat publishes its task until the last consumer has stopped
         waiting = broker().peek("celery.early", counts["ready in celery.early"] or 1)
         counts["ready in celery.early"] -= sum(event.headers.get(NAME) == "beat" for event in waiting)
-    for queue in FLOWS:
+    for queue in ALL_FLOWS:
         counts |= {f"{what} in {queue}": len(list_flows(queue, state=what)) for what in UNFINISHED}
     state.left = {what: count for what, count in counts.items() if count}
     state.committed = {event for (event,) in database.rows("SELECT event FROM app_committed")}
@@ -90,6 +100,9 @@ def look(results: bool) -> State:
             state.results[each.event] = (status.state, status.result)
             if PLAN.broker == "rabbitmq":  # There, each status reads the dead letters, which may take minutes in all.
                 print(flush=True)
+    for each in history.read() if results else []:
+        if isinstance(each, Ticked) and each.schedule in STREAMS:
+            state.outputs[each.event] = streams.read_output(each)
     if results and FLOWS:
         state.checkpoints = checkpoints()
     if results:
@@ -108,14 +121,14 @@ def look(results: bool) -> State:
 
 def checkpoints() -> dict[str, list[str]]:
     """Reads the tables of results directly, because no command shows the rows of a flow that has ended."""
-    query = "SELECT event, step FROM {} WHERE step <> ''"
+    query = "SELECT queue, event, step FROM {} WHERE step <> ''"
     rows = database.rows(query.format("postroom_results"))
     if (table := broker().results) is not None:
         rows += table(query.format("results"), (), False)
     dead = {each.id for queue in FLOWS for each in list_flows(queue, state="dead")}
     found: dict[str, list[str]] = {}
-    for event, step in rows:
-        if event not in dead:
+    for queue, event, step in rows:
+        if event not in dead and queue not in STREAMS:  # their output is kept
             found.setdefault(event, []).append(step)
     return found
 

@@ -35,6 +35,9 @@ from .database import database
 from .queues import PLAN, QUEUES, WORKLOADS, Job, node, repaired
 from .recording import recording_the_end
 
+if PLAN.streams:
+    from . import streams  # noqa: F401 - it declares a job and a flow
+
 MOST_CRASHES = 30
 """After so many crashes an event succeeds, so that a round ends even if Postroom never counts them."""
 
