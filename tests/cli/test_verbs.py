@@ -114,7 +114,7 @@ def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     workers.write_text(workers.read_text().replace("== 13", "== 0"))
     local.consume_until(lambda: local.look(local.invites).delayed == 1 and local.empty(local.invites))
     assert local.ok("retry", local.invites, "plan") == "planned is due\n"
-    assert "is not delayed" in local.command("retry", local.invites, "planned").err
+    assert "is neither retrying nor scheduled" in local.command("retry", local.invites, "planned").err
     assert local.look(local.invites).ready == 1
     assert local.command("retry", local.invites).status == 2
 
@@ -179,7 +179,7 @@ def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None
     else:
         assert "1 event of" in told
         assert "will still arrive" in told
-        assert "delayed events of all queues together: " in project.ok("queues", project.invites)
+        assert "scheduled events of all queues together: " in project.ok("queues", project.invites)
 
 
 @pytest.mark.medium

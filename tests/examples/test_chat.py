@@ -191,7 +191,7 @@ def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[...,
     browser = Browser(run.url)
     browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
     browser.post("/t/babbage/c/lunch/", text="@Grace, a moth?")
-    eventually(lambda: re.search("push_unread 01.* ok ", run.said()))  # between her push and her mail
+    eventually(lambda: re.search("push_unread 01.* succeeded in ", run.said()))  # between her push and her mail
     for part in ("mail.catcher", "--each"):
         os.kill(next(pid for pid, command in run.processes().items() if part in command), signal.SIGKILL)
     eventually(lambda: run.said().count("was killed by SIGKILL") == 2)

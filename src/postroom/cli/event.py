@@ -12,10 +12,12 @@ from msgspec import structs
 from postroom.base.formatting import first_line, moment, payload, payload_fields, span
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
+from postroom.operate.events.words import state_of, word
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
@@ -71,7 +73,7 @@ def _page(story: EventStory) -> str:
         "id": story.id,
         "queue": story.queue,
         "name": now.name,
-        "state": f"{now.label}, {now.time_label} {moment(now.at)}",
+        "state": f"{state_of(now)}, {now.time_label} {moment(now.at)}",
         "error": first_line(now.error),
         "published": moment(story.published) if story.published else "",
         "published by": " ".join(story.parent).strip(),
@@ -92,7 +94,10 @@ def _page(story: EventStory) -> str:
 
 def _attempt(attempt: RecordedAttempt) -> list[str]:
     release = f", release {attempt.release}" if attempt.release else ""
-    outcome = f"{attempt.outcome} at step {attempt.step}" if attempt.step else attempt.outcome
+    is_suspension = attempt.outcome == "consumed" and attempt.step and not attempt.queue.endswith(STEPS_SUFFIX)
+    outcome = "suspended" if is_suspension else word(attempt.outcome)
+    if attempt.step:
+        outcome += f" at step {attempt.step}"
     when = f"{moment(attempt.started)}, {span(attempt.seconds)}"
     head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
     log = [f"{moment(line.at)} {line.level} {line.text}" for line in attempt.log]

@@ -22,6 +22,7 @@ from postroom.operate.events.flows import (
     rewind_to_step,
     summarize_flow,
 )
+from postroom.operate.events.words import word
 from postroom.operate.queue_names import known_queues
 
 from .app_and_broker import broker_for, broker_with_queue
@@ -109,7 +110,7 @@ def _show(broker: Broker, args: Any) -> None:
     flow, since = its.flow, ""
     if flow.since is not None:
         since = f" for {span(flow.age)}, since {moment(flow.since)}"
-    lines = [f"id         {safe(flow.id)}", f"state      {flow.state}{since}"]
+    lines = [f"id         {safe(flow.id)}", f"state      {word(flow.state)}{since}"]
     if what := its.situation:
         label = "now" if what == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {what}")

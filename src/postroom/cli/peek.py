@@ -53,7 +53,7 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
     else:
         rows = [_delayed_row(args.name, seconds, each) for seconds, each in events]
         heads = ("ID", "DUE IN", "ATTEMPT", "LAST ERROR", "PAYLOAD")
-        show(table(heads, rows, right=(1, 2), fit=True) or f"no event of {args.name} is delayed")
+        show(table(heads, rows, right=(1, 2), fit=True) or f"no event of {args.name} is retrying or scheduled")
         tracebacks: dict[tuple[str, ...], str] = {}
         for _, each in events:
             if traceback := h.text(each.headers, h.TRACEBACK).rstrip():

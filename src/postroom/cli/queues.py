@@ -1,12 +1,11 @@
 """Shows a line for each queue: how many events wait, run or failed, and how fast they are done.
 
-READY events are waiting. IN HAND events are in flight: a consumer holds them. RUNNING FOR is the run time of the
-longest-running event. DELAYED events are not due yet, and DEAD counts dead letters. OUTBOX counts the events in the
-outbox, if there is one. The consumers report RATE, in events finished per second, and TO CLEAR, the estimated drain
-time. A dash means unknown.
+READY events wait for a consumer. RUNNING FOR is the run time of the longest-running event. RETRYING events wait for
+their next attempt, SCHEDULED ones for their time, and DEAD counts dead letters. OUTBOX counts the events in the
+outbox, if there is one. RATE is in events finished per second, and TO CLEAR is the estimated drain time. A dash means
+unknown, and a sign such as ``≥`` that only some of the events were read.
 
-The last column names some problems (see ``postroom check``) and counts waiting flows, which have no event. A wait's
-timeout is a delayed event of the queue ``NAME.signals``.
+The last column names some problems (see ``postroom check``), and counts prefetched events and waiting flows.
 
 The JSON object has ``queues``, the total ``delayed``, and ``without_queue``, which counts the events that came due
 while their queue did not exist. Unknown values are null.
@@ -26,10 +25,10 @@ from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError
-from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.events.outbox import read_outboxes
+from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.figures import figures_of_listed_queue
-from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues
+from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues, running_count
 from postroom.operate.health.queue_state import declared_bounds, judge
 from postroom.operate.queue_names import describe_overdue
 
@@ -38,7 +37,20 @@ from .output import table
 
 WATCH_INTERVAL = 2.0  # seconds
 CLEAR = "\x1b[H\x1b[J"  # clears a terminal
-HEADS = ("QUEUE", "READY", "IN HAND", "RUNNING FOR", "CONSUMERS", "DELAYED", "DEAD", "OLDEST", "RATE", "TO CLEAR", "")
+HEADS = (
+    "QUEUE",
+    "READY",
+    "RUNNING",
+    "RUNNING FOR",
+    "CONSUMERS",
+    "RETRYING",
+    "SCHEDULED",
+    "DEAD",
+    "OLDEST",
+    "RATE",
+    "TO CLEAR",
+    "",
+)
 
 REMARKS = {
     CheckState.PAUSED: "PAUSED",
@@ -78,7 +90,7 @@ def _show(broker: Broker, args: Any) -> int:
         queues = [_fields(state) for state in listed.queues]
         show(json_line({"queues": queues, "delayed": listed.delayed, "without_queue": without_queue}))
     else:
-        _print(listed, without_queue, bool(outboxes))
+        _print(listed, DelayedCounter(broker).count(listed.queues), without_queue, bool(outboxes))
     for error in (listed.silenced, *(outbox.error for outbox in outboxes)):
         if error:
             show(f"postroom: {first_line(error)}", file=sys.stderr)
@@ -97,11 +109,13 @@ def _fields(state: ListedQueue) -> dict[str, Any]:
     }
 
 
-def _print(listed: QueueListing, without_queue: dict[str, int], with_outbox: bool) -> None:
+def _print(
+    listed: QueueListing, delayed: dict[str, DelayedCounts], without_queue: dict[str, int], with_outbox: bool
+) -> None:
     if not listed.queues:
         show("no queues: none is declared and the broker has none")
         return
-    rows = [_row(state) for state in listed.queues]
+    rows = [_row(state, delayed.get(state.queue)) for state in listed.queues]
     heads = list(HEADS)
     if with_outbox:
         heads.insert(1, "OUTBOX")
@@ -109,12 +123,12 @@ def _print(listed: QueueListing, without_queue: dict[str, int], with_outbox: boo
             row.insert(1, _waiting(state.outbox))
     show(table(heads, rows, right=range(1, len(heads) - 1)))
     if listed.delayed_together is not None:
-        show(f"delayed events of all queues together: {count(listed.delayed)}")
+        show(f"retrying and scheduled events of all queues together: {count(listed.delayed)}")
     for queue, number in without_queue.items():
         show(f"{safe(queue)}: {describe_overdue(number)}")
 
 
-def _row(state: ListedQueue) -> list[str]:
+def _row(state: ListedQueue, delayed: DelayedCounts | None) -> list[str]:
     figures = state.figures
     if figures is None:
         why = state.error or ("a stream" if is_stream(state.queue) else "not made yet")
@@ -122,10 +136,10 @@ def _row(state: ListedQueue) -> list[str]:
     return [
         safe(state.queue),
         count(figures.ready),
-        count(figures.in_hand),
+        count(running_count(state)),
         span(state.running.seconds) if state.running else UNKNOWN,
         count(figures.consumers),
-        count(figures.delayed),
+        *_retrying_and_scheduled(delayed),
         count(figures.dead),
         span(figures.oldest),
         per_second(figures.rate),
@@ -134,9 +148,17 @@ def _row(state: ListedQueue) -> list[str]:
     ]
 
 
+def _retrying_and_scheduled(delayed: DelayedCounts | None) -> tuple[str, str]:
+    if delayed is None:
+        return UNKNOWN, UNKNOWN
+    if delayed.unread:
+        return f"≥{count(delayed.retrying)}", f"≤{count(delayed.scheduled + delayed.unread)}"
+    return count(delayed.retrying), count(delayed.scheduled)
+
+
 def _remark(state: ListedQueue) -> str:
-    """Returns the last column: a problem that no other column shows or else the postponed
-    events, the waiting flows, and for a flow's queue of signals a note that its delayed events are timers."""
+    """Returns the last column: a problem that no other column shows or else the postponed events, then the prefetched
+    events and the waiting flows."""
     states = [problem.state for problem in judge(state, declared_bounds(state.queue)) if problem.state in REMARKS]
     remark = (REMARKS[states[0]] if states else "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
     if not states and endless_retries([report.failures for report in state.reports]):
@@ -144,10 +166,9 @@ def _remark(state: ListedQueue) -> str:
     if states[:1] == [CheckState.LONG_RUNNING] and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
-    timers = (
-        "delayed: timers" if flow_queue_of_signals(state.queue) and state.figures and state.figures.delayed else ""
-    )
-    return ", ".join(filter(None, (remark, flows, timers)))
+    prefetched = (state.figures_or_empty.in_hand or 0) - (running_count(state) or 0)
+    held = f"{count(prefetched)} PREFETCHED" if prefetched > 0 and state.reports else ""
+    return ", ".join(filter(None, (remark, held, flows)))
 
 
 def _waiting(outbox: Waiting | None) -> str:

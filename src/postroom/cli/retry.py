@@ -1,4 +1,4 @@
-"""Runs delayed events now. ``postroom peek Q --delayed`` lists their ids and errors.
+"""Runs retrying or scheduled events now. ``postroom peek Q --delayed`` lists their ids and errors.
 
 ``--all`` skips events that were only published with a delay. Attempt counts are not reset.
 """
@@ -34,7 +34,7 @@ def run(args: Any) -> int:
                 record(broker, args, "retry", args.name, f"made {id} of {args.name} due")
             return due
 
-        return for_each_id(args, broker, make_due, "is due", "is not delayed")
+        return for_each_id(args, broker, make_due, "is due", "is neither retrying nor scheduled")
     number = retry_failed_events(broker, args.name)
     record(broker, args, "retry", args.name, f"made {counted(number)} of {args.name} due")
     show(f"{counted(number)} of {args.name} {'is' if number == 1 else 'are'} due")

@@ -34,6 +34,7 @@ from postroom.operate.events.search import (
     SearchResult,
     search_events,
 )
+from postroom.operate.events.words import state_of
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
@@ -111,7 +112,7 @@ def _row(hit: SearchHit) -> list[str]:
     error = clipped(first_line(hit.error and in_step(hit.step, raised(hit.error))), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = fields or UNKNOWN if hit.body is None else clipped(payload(hit.body), 300)
-    return [hit.label, safe(hit.queue), with_name(hit.id, hit.name), moment(hit.at), error, content]
+    return [state_of(hit), safe(hit.queue), with_name(hit.id, hit.name), moment(hit.at), error, content]
 
 
 def _show(result: SearchResult, args: Any, nothing: str) -> None:

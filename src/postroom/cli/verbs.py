@@ -22,7 +22,7 @@ VERBS = {
     "dashboard": "show and repair all queues in the browser; for applications without Django",
     "metrics": "print or serve all metrics for Prometheus",
     "peek": "show events without consuming them",
-    "retry": "run delayed events now, without waiting for their next attempt",
+    "retry": "run retrying or scheduled events now",
     "cancel": "cancel events that have not started",
     "dead": "list, show, requeue or drop dead letters",
     "erase": "erase a person's data from all queues, the history and the results",

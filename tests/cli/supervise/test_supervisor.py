@@ -122,7 +122,7 @@ def test_workers_and_programs_run_together_and_end_together(local: Project, run:
     family = [int(pid) for pid in running.until(r"^web     \| family (\d+) (\d+)$").groups()]
     running.until(rf"^workers \| .* consuming {local.invites}$")
     local.ok("publish", local.invites, '{"email": "ada@example.com", "team": 1}')
-    running.until(rf"^workers \| {local.invites} \S+ ok .* ms$")
+    running.until(rf"^workers \| {local.invites} \S+ succeeded in .* ms$")
     everybody = [*family, *descendants(running.process.pid)]
     assert len(everybody) >= 6  # the program and its child, the consumer and its executor, two guards
     assert running.end() == 0
@@ -174,7 +174,7 @@ def test_a_killed_consumer_is_started_again(local: Project, run: Callable[..., R
     os.kill(consumer, signal.SIGKILL)
     running.until(r"was killed by SIGKILL")
     local.ok("publish", local.invites, '{"email": "ada@example.com", "team": 1}')
-    running.until(rf"{local.invites} \S+ ok")
+    running.until(rf"{local.invites} \S+ succeeded")
     assert running.end() == 0
 
 

@@ -23,7 +23,7 @@ def test_a_line_for_each_event_and_each_failure(stage: Stage) -> None:
     stage.until(lambda: any(line.get("attempt") == 2 for line in lines(stage)))
     (done,) = [line for line in lines(stage) if line.get("event") == good]
     assert (done["level"], done["queue"]) == ("debug", "plain")
-    assert done["message"].startswith(f"plain {good} ok")
+    assert done["message"].startswith(f"plain {good} succeeded")
     failed = next(line for line in lines(stage) if line.get("event") == bad)
     assert (failed["level"], failed["queue"], failed["attempt"]) == ("warning", "plain", 1)
     assert failed["next_try"] >= 0
@@ -43,10 +43,10 @@ def test_each_event_has_its_duration(stage: Stage) -> None:
     for place in ((), ("--in-process",)):
         *quick, slow = stage.publish("plain", *[{"n": n} for n in range(20)], {"do": "wait", "seconds": 1.2})
         consumer = stage.consumer("--queue", "plain", "--each", *place)
-        stage.until(lambda: f"plain {slow} ok" in stage.log(consumer))  # noqa: B023
-        told = re.findall(r"^plain (\S+) ok [0-9.]+ ms$", stage.log(consumer), re.MULTILINE)
+        stage.until(lambda: f"plain {slow} succeeded" in stage.log(consumer))  # noqa: B023
+        told = re.findall(r"^plain (\S+) succeeded in [0-9.]+ ms$", stage.log(consumer), re.MULTILINE)
         assert told == quick
-        assert re.search(rf"^plain {slow} ok 1\.\d s$", stage.log(consumer), re.MULTILINE)
+        assert re.search(rf"^plain {slow} succeeded in 1\.\d s$", stage.log(consumer), re.MULTILINE)
         assert stage.stop(consumer) == 0
 
 

@@ -126,7 +126,7 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
     shop.commit(shop.invites, [45, 3])
     shop.commit("ghost", [3700])
     lines = {line.split()[0]: line for line in shop.ok("queues").splitlines()}
-    assert re.match(r"QUEUE +OUTBOX  READY  IN HAND", lines["QUEUE"])
+    assert re.match(r"QUEUE +OUTBOX  READY  RUNNING", lines["QUEUE"])
     assert re.match(rf"{shop.invites} +2 \(\d\d s\) +1 ", lines[shop.invites])
     assert re.match(rf"{shop.idle} +0 +0 ", lines[shop.idle])
     assert re.match(r"ghost +1 \(1 h 1 min\) ", lines["ghost"]), "no process declares it"
@@ -207,7 +207,7 @@ def test_run_has_a_relay(shop: Shop) -> None:
     finally:
         process.kill()
     assert re.search(r"^relay   \| .*relaying the outbox of shop:connect$", out, re.MULTILINE), out + err
-    assert re.search(rf"^workers \| {shop.invites} \S+ ok ", out, re.MULTILINE)
+    assert re.search(rf"^workers \| {shop.invites} \S+ succeeded in ", out, re.MULTILINE)
     assert sees(shop).status == 1, "it has ended with the others"
 
 

@@ -82,9 +82,9 @@ class Log:
             self._history.record(events, seconds, "consumed")
         if not self._writes_consumed:
             return
-        took = "" if seconds is None else f" {duration(seconds)}"
+        took = "" if seconds is None else f" in {duration(seconds)}"
         for event in events:
-            self._write(logging.DEBUG, event, "ok%s", took)
+            self._write(logging.DEBUG, event, "succeeded%s", took)
         if self._prints:
             # The events are done even if printing fails: the terminal or pipe may be closed, or the disk full.
             with suppress(OSError):
@@ -93,8 +93,8 @@ class Log:
 
     def _success_line(self, event: Delivery, took: str) -> str:
         if not self._as_json:
-            return f"{safe(name(event))} ok{took}"
-        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(event)} ok{took}"}
+            return f"{safe(name(event))} succeeded{took}"
+        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(event)} succeeded{took}"}
         return json_line(fields | {"queue": event.queue, "event": event.message.id})
 
     def steps(self, event: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:

@@ -15,11 +15,11 @@ from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.dead import error_group_id
 from postroom.operate.events.search import SearchQuery
 from postroom.operate.events.story import EventStory, event_story
+from postroom.operate.events.words import state_of
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
 from .watch import watch
-from .words import state_of
 
 TIMEOUT: Final = 0.35
 """Seconds for which the page reads large queues."""

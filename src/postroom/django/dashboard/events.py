@@ -16,9 +16,9 @@ from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.operate.events.dead import dead_letter_details
 from postroom.operate.events.search import SearchHit
+from postroom.operate.events.words import state_of
 
 from .calls import call_of
-from .words import state_of
 
 PREVIEW_LENGTH: Final = 300
 """Characters of an error or of searched fields in a list."""

@@ -10,7 +10,7 @@ from msgspec import Struct
 from postroom.base.formatting import UNKNOWN, count
 from postroom.operate.events.flows import steps_queue_of_flow
 from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
-from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.listing import ListedQueue, running_count
 from postroom.operate.health.metrics import AttemptCounts
 
 from .chart import short_span
@@ -76,7 +76,7 @@ def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, sl
     has_retries = any(map(retrying, states))
     numbers = [
         total("Ready", lambda each: each.figures_or_empty.ready, "ready"),
-        total("Running", _running, "running"),
+        total("Running", running_count, "running"),
         total("Retrying", retrying, "retrying", "warning" if has_retries else "", "≥ " if is_sample else ""),
         total("Scheduled", scheduled, "scheduled", sign="≤ " if is_sample else ""),
     ]
@@ -113,11 +113,3 @@ def delayed_note(states: Sequence[ListedQueue], snapshot: Snapshot) -> str:
             f"Numbers with ≥ or ≤ come from a sample: the {DELAYED_SAMPLE_SIZE} events of a queue that are due next."
         )
     return "Some retrying and scheduled events have not been counted yet." if None in counts else ""
-
-
-def _running(state: ListedQueue) -> int | None:
-    """Returns how many events have started. Only consumers know that, so it is unknown if one has not answered."""
-    figures = state.figures_or_empty
-    if len(state.reports) < max(figures.consumers, bool(figures.in_hand)):
-        return 0 if figures.in_hand == 0 else None
-    return sum(report.started for report in state.reports)

@@ -29,13 +29,13 @@ from postroom.operate.events.search import (
     SearchResult,
     search_events,
 )
+from postroom.operate.events.words import state_of
 from postroom.operate.queue_names import known_queues, require_queue
 
 from .calls import call_of, shown_queue
 from .events import hit_rows
 from .page import answer, may_change, may_see_payloads, page, record
 from .watch import watch
-from .words import state_of
 
 TIMEOUT: Final = 0.35
 """Seconds for which a search reads large queues."""

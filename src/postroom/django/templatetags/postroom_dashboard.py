@@ -8,7 +8,7 @@ from django.utils.html import format_html
 from postroom.base import formatting
 from postroom.base.text.printable import safe
 from postroom.django.dashboard.calls import Call, shown_queue
-from postroom.django.dashboard.words import word
+from postroom.operate.events.words import word
 
 register = template.Library()
 register.filter("count", formatting.count)

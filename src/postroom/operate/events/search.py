@@ -106,20 +106,13 @@ class SearchHit(Struct):
     is_cancelled: bool = False
 
     @property
-    def label(self) -> str:
-        """Its state for people."""
-        if self.is_cancelled:
-            return "cancelled"
-        return f"flow {self.detail}" if self.state == "flow" else self.detail or self.state
-
-    @property
     def time_label(self) -> str:
         """The word that says what ``at`` is."""
         words: dict[str, str] = {
             EventState.READY: "published",
             EventState.DELAYED: "due",
             "finished": "ended",
-            EventState.DEAD: "buried",
+            EventState.DEAD: "died",
         }
         return words.get(self.state, "started" if self.state == EventState.RUNNING else "changed")
 

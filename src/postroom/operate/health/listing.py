@@ -224,3 +224,11 @@ def _with_fewer_postponed(report: WorkerReport, share: float) -> WorkerReport:
     left = round(limited.put_off * share)
     most = None if limited.most is None else min(limited.most, left + report.in_hand)
     return structs.replace(report, limited=structs.replace(limited, put_off=left, most=most))
+
+
+def running_count(state: ListedQueue) -> int | None:
+    """Returns how many events have started. Only consumers know that, so it is unknown if one has not answered."""
+    figures = state.figures_or_empty
+    if len(state.reports) < max(figures.consumers, bool(figures.in_hand)):
+        return 0 if figures.in_hand == 0 else None
+    return sum(report.started for report in state.reports)

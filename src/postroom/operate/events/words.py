@@ -1,14 +1,16 @@
-"""The one word that the dashboard uses for each state. Stored values, URLs and metrics have names of their own."""
+"""The one word that the dashboard and the commands show for each state. Stored values, JSON, flags, URLs and metrics
+have names of their own."""
 
 from typing import TYPE_CHECKING, Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.states import EventState
-from postroom.operate.events.retries import is_retry
+
+from .retries import is_retry
 
 if TYPE_CHECKING:
-    from postroom.operate.events.search import SearchHit
+    from .search import SearchHit
 
 _WORDS: Final = {
     "consumed": "succeeded",
