@@ -5,8 +5,8 @@
 - ``keys``: consumers of 0.4 and of this source take over from each other, and back, under a backlog. Every event runs
   once, in its order and within its limit.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
-  except for the expected log lines in ``REWORDED``. Test files that cannot be imported because they use private names
-  are counted apart.
+  except for the expected log lines in ``REWORDED`` and ``STATE_WORDS``. Test files that cannot be imported because
+  they use private names are counted apart.
 """
 
 import os
@@ -28,7 +28,7 @@ from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-RELEASES = ("9828227", "ad953c2", "92c4fb24")
+RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323")
 WITHOUT_LINES = "26e77323"
 ROWS = ("upgrade", "keys", "programs")
 KEYED_APP = "soaks.apps.keyed_deploy"
@@ -38,7 +38,7 @@ EVENTS = 100
 """How many events are published in each of the three phases of an upgrade."""
 FIRST_ALERT = 240.0
 """Seconds within which a consumer reports a dead letter."""
-MANUAL = ("--noconftest", "tests/docs/test_pages.py::test_what_the_page_shows_works")
+MANUAL = ("--noconftest", "-n", "3", "tests/docs/test_pages.py::test_what_the_page_shows_works")
 REWORDED = {
     "9828227": [
         ("docs/tutorial.md", "01… buried:", "01… is a dead letter:"),
@@ -50,6 +50,15 @@ REWORDED = {
     ],
 }
 """The page, the released text and today's text of log lines. Their wording is not part of the public interface."""
+STATE_WORDS = {
+    r" ok (?=… ms$|…$)": " succeeded in ",
+    r"^(QUEUE .*)IN HAND  RUNNING FOR  CONSUMERS  DELAYED(.*\n)(?:(?!```|\$ ).*\n)+": (
+        r"\1RUNNING  RUNNING FOR  CONSUMERS  RETRYING  SCHEDULED\2…\n"
+    ),
+    r"^(attempt \d+: )?consumed\b": r"\1succeeded",
+    r"^(state +dead), buried": r"\1, died",
+}
+"""Patterns of the output that shows the dashboard's words for states since 0.5, and their replacements."""
 
 
 def run(short: bool = False, row: str | None = None) -> Result:
@@ -134,6 +143,11 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
 def _programs(release: str, root: Path, result: Result) -> None:
     for page, released, today in REWORDED.get(release, ()):
         (root / page).write_text((root / page).read_text("utf-8").replace(released, today), "utf-8")
+    for path in [root / "README.md", *(root / "docs").rglob("*.md")]:
+        text = path.read_text("utf-8")
+        for pattern, replacement in STATE_WORDS.items():
+            text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
+        path.write_text(text, "utf-8")
     cases = _pytest(root / "examples" / "chat", "--continue-on-collection-errors") + _pytest(root, *MANUAL)
     failures = [(case, its) for case in cases for its in case if its.tag in ("failure", "error")]
     private = [case for case, its in failures if its.get("message") == "collection failure"]

@@ -2,7 +2,7 @@
 
 Each request and each job runs one query of its own. What is sent from one such query to the next is the cost of one.
 The most frequent sequence counts, because a process also connects, prepares statements and cleans up now and then.
-The table "Round trips and commits" in ``docs/performance.md`` has the same numbers.
+The table "Round trips and commits" in ``benchmarks/README.md`` has the same numbers.
 """
 
 import json

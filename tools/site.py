@@ -27,6 +27,7 @@ OUTSIDE = {
     "ARCHITECTURE.md": "architecture.md",
     "CONTRIBUTING.md": "contributing.md",
     "soaks/README.md": "soaks.md",
+    "benchmarks/README.md": "benchmarks.md",
     "SECURITY.md": "security-policy.md",
     "LICENSE": "license.txt",
     "examples/chat/README.md": "examples/chat.md",

@@ -28,7 +28,13 @@ def pages() -> list[Path]:
     """All pages: README, what contributors read, ``docs``, and what ``postroom help`` shows."""
     inside = ROOT / "src" / "postroom" / "cli" / "troubleshooting.md"
     top = sorted(ROOT.glob("*.md"))
-    return [*top, ROOT / "soaks" / "README.md", inside, *sorted((ROOT / "docs").rglob("*.md"))]
+    return [
+        *top,
+        ROOT / "soaks" / "README.md",
+        ROOT / "benchmarks" / "README.md",
+        inside,
+        *sorted((ROOT / "docs").rglob("*.md")),
+    ]
 
 
 def name(page: Path) -> str:

@@ -25,6 +25,9 @@ from .pages import Block
 
 _GOES_ON = re.compile(r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)")
 _FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?\n")
+_VARYING = re.compile(
+    r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)", re.MULTILINE
+)
 _LOOKS = (
     "cat ",
     "postroom search ada",
@@ -222,9 +225,10 @@ def told(printed: str) -> str:
 
 def pattern(expected: str) -> str:
     """What the page says is printed, as a regular expression: ``…`` is anything within a line, or, alone in one,
-    any lines; runs of spaces may differ in length, as columns do."""
+    any lines; runs of spaces may differ in length, as columns do. A time of day, an id, a duration and the folder of
+    the broker's file may differ too, so that a page can show real output."""
     lines = []
-    for line in told(expected).splitlines():
+    for line in _VARYING.sub("…", told(expected)).splitlines():
         if line.strip() == "…":
             lines.append(r"(?:.*\n)*?.*")
         else:

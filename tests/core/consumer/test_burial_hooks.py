@@ -99,7 +99,7 @@ def test_an_event_that_is_given_up_while_its_consumer_stops(simulated: Simulated
     consumer = simulated.consumer("--queue", "last", app=APP)
     simulated.until(lambda: simulated.effects("begin"))
     os.kill(consumer.pid, signal.SIGTERM)
-    simulated.until(lambda: "stopping: 1 in hand" in simulated.log(consumer))
+    simulated.until(lambda: "stopping: 1 running" in simulated.log(consumer))
     simulated.open_gate()
     assert consumer.wait(PATIENCE) == 0
     dead = [letter.id for letter in simulated.dead("last")]

@@ -61,7 +61,7 @@ def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
     began = time.monotonic()
     assert simulated.stop(consumer) == 0
     assert 0.5 <= time.monotonic() - began < 0.7
-    assert "info stopping: 1 in hand has up to 0.5 s to finish\n" in simulated.log()
+    assert "info stopping: 1 running has up to 0.5 s to finish\n" in simulated.log()
     assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {its}\n")
     (left,) = simulated.broker.peek("plain", 10)
     assert left.id == its
@@ -114,7 +114,7 @@ def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(sta
         stage.publish("two", {"do": "os._exit", "n": 1})
     else:
         consumer.send_signal(signal.SIGHUP)
-    stage.until(lambda: "stopping: 1 in hand" in stage.log())
+    stage.until(lambda: "stopping: 1 running" in stage.log())
     stage.open_gate()
     assert consumer.wait(PATIENCE) == 1
     assert stage.ns() == [0]

@@ -299,9 +299,9 @@ class Consumer:
         patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
         log.info(
             "stopping: %s",
-            f"{running} in hand {'has' if running == 1 else 'have'} {patience} to finish"
+            f"{running} running {'has' if running == 1 else 'have'} {patience} to finish"
             if running
-            else "nothing is in hand",
+            else "nothing is running",
         )
         self._pools.stop()
         self._executors.is_shutting_down = True

@@ -22,7 +22,7 @@ from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
 from postroom.extensions.flows.step_key import step_key_in
 from postroom.extensions.results.outcomes import retention
-from postroom.extensions.results.results import results
+from postroom.extensions.results.results import fenced, results
 from postroom.extensions.results.retrying import retry_while_unavailable
 
 from .rows import Batch, OutputRows
@@ -105,14 +105,14 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
     event = attempt.messages[0]
     if not is_flow and h.STEP in event.headers:
         step = step_key_in(event)
-        return OutputWriter(step.queue, step.flow, Part(f"item {step.item} {step.step}"))
+        return OutputWriter(step.queue, step.flow, event.epoch, Part(f"item {step.item} {step.step}"))
     job = h.name_of(event.headers)
     if not is_flow and not retention(attempt.queue, job):
         raise DeclarationError(
             f"{job or attempt.queue} writes output, which is kept as long as its result: give the seconds, as in "
             "@job(keep_results=3600)"
         )
-    return OutputWriter(attempt.queue, event.id, Part("job"))
+    return OutputWriter(attempt.queue, event.id, event.epoch, Part("job"))
 
 
 class _PartState(Struct):
@@ -125,12 +125,13 @@ class _PartState(Struct):
 
 
 class OutputWriter:
-    """The output of one attempt. Any thread may write to it."""
+    """The output of one attempt. Any thread may write to it. It stores nothing once the database may have lost its
+    earlier writes, which ends the ``epoch``."""
 
-    def __init__(self, queue: str, event_id: str, own_part: Part) -> None:
+    def __init__(self, queue: str, event_id: str, epoch: str, own_part: Part) -> None:
         self.own_part = own_part
         self._label = f"{queue} {event_id}"
-        self._rows = OutputRows(results(queue).table, queue, event_id)
+        self._rows = OutputRows(fenced(results(queue).table, epoch), queue, event_id)
         self._token = new_id()
         self._parts: dict[str, _PartState] = {}
         self._buffer: deque[tuple[Part, bytes]] = deque()

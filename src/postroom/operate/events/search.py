@@ -365,7 +365,7 @@ class _Search:
             if hit.state in self._query.states:
                 self._add(hit)
         if partly_named and (not sees or held.keys() - running.keys()):
-            others = "are shown as in hand, and may be running or waiting" if sees else "were not searched"
+            others = "are shown as prefetched, and may be running or waiting" if sees else "were not searched"
             self.result.gaps.append(
                 f"A consumer names at most {MAX_RUNNING} running events of a queue, and only the first of a batch. "
                 f"The other events that consumers of {_listed(sorted(partly_named))} hold {others}."

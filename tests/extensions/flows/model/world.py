@@ -190,11 +190,16 @@ class World:
 
     def check(self):
         self.collect_results()
-        buried = [name for name in self.broker.queues() if self.broker.queue(name).dead]
-        assert not any("." in name for name in buried), f"an event of Postroom's own is a dead letter: {buried}"
+        buried = [name for name in self.broker.queues() if "." in name and self.broker.queue(name).dead]
+        # A step whose last attempt is a crash fails its flow, and also leaves a dead letter.
+        crashed_steps = {name for name in buried if name.endswith(".steps") and self._died_in_crashes(name)}
+        assert crashed_steps == set(buried), f"an event of Postroom's own is a dead letter: {buried}"
         interpreter = Interpreter(self.journal, {each.id: h.text(each.headers, h.REASON) for each in self.letters()})
         interpreter.check()
         return interpreter
+
+    def _died_in_crashes(self, queue):
+        return all("killed" in h.text(letter.headers, h.REASON) for letter in self.broker.queue(queue).dead)
 
     def check_table(self, letters):
         rows = self.table("SELECT event, step, item, body FROM results WHERE step <> ''", (), False)
