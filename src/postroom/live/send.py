@@ -1,4 +1,9 @@
-"""``send_event``: one entry in the stream, however many browsers will get it."""
+"""``send_event``: one entry in the stream, however many browsers will get it.
+
+The stream keeps events for 7 days, up to 4 GB on RabbitMQ and 1 GB elsewhere. Older ones can remain for weeks:
+RabbitMQ deletes whole segments, and SQLite deletes only when an event is sent. On a single RabbitMQ node, a power cut
+can lose the latest ones. The names in ``to`` may have 8 KiB together, and each 128 characters without spaces.
+"""
 
 import time
 from collections.abc import Iterable, Sequence

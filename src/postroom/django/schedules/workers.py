@@ -2,6 +2,8 @@
 
 The next time of a schedule is stored in the same transaction as its events, which go through the outbox. So each
 event is published once, however often this worker is killed.
+
+``QuerySet.update`` does not recalculate a schedule's next time, so its old times apply once more.
 """
 
 import logging

@@ -1,4 +1,11 @@
-"""What ``cancel_event`` does for a flow, and for an event that a flow waits for."""
+"""What ``cancel_event`` does for a flow, and for an event that a flow waits for.
+
+A frozen or disconnected consumer may still run one step after the cancellation, even after the compensation. On
+RabbitMQ, which has no tombstones, it may run a flow that had not begun to its end.
+
+Cancelling a step's own event in a transaction of the broker's PostgreSQL database does not tell its flow, which keeps
+waiting until it is cancelled too.
+"""
 
 import logging
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""The stored form of a step's final failure."""
+"""The stored form of a step's final failure.
+
+A crash just before a step begins uses up one of its attempts too, because it cannot be told from one in the step. A
+flow that a request has started is not retried: its first failed attempt ends it, without StepFailed.
+"""
 
 from collections.abc import Mapping
 from typing import Final

@@ -2,6 +2,9 @@
 
 A checkpoint's ``source`` has four lines: an import path and a hash of the arguments, the function's identity, the
 shape of the result, and ``Details``. Release 0.2 wrote only the first line, with another hash.
+
+Serialisable arguments are compared by value, Django models by primary key, and other objects by class. A function may
+move to another module while flows wait, unless ``Run.all`` calls it.
 """
 
 from collections import defaultdict

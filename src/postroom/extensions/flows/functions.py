@@ -1,4 +1,8 @@
-"""Inspects the functions of steps: their identities, and the types of their arguments and results."""
+"""Inspects the functions of steps: their identities, and the types of their arguments and results.
+
+Without an annotation, times, decimals, UUIDs, sets and integer keys keep their types, tuples become lists, and
+objects become dicts. A step on a ``Queue`` returns plain JSON, and so does a ``partial`` in ``Run.step``.
+"""
 
 import dis
 import inspect

@@ -1,4 +1,9 @@
-"""One delivery's hold on a flow: it claims the flow, stores checkpoints, and suspends or ends it."""
+"""One delivery's hold on a flow: it claims the flow, stores checkpoints, and suspends or ends it.
+
+After a crash, failover or restore of a PostgreSQL broker, a step that was running runs again even with
+``max_attempts=1``, because its writes may be gone. A flow cannot detect the restore of a template database or of a
+stopped server's files, nor lost commits in a database that is not the broker.
+"""
 
 import logging
 import time

@@ -1,4 +1,11 @@
-"""Applies the state machine to a flow's row, and publishes the events that resume the flow."""
+"""Applies the state machine to a flow's row, and publishes the events that resume the flow.
+
+If a consumer returns just as the one that took over its flows fails, such a flow may pause for 10 minutes.
+
+Timers and the results of ``Run.once`` are deleted just after the write that makes them unnecessary. A failover to a
+lagging replica can lose that write and keep the deletion. The flow may then stay suspended past its deadline, until
+the lost notification or cancellation is repeated, or a committed ``once`` step may raise StepFailed.
+"""
 
 import time
 from collections.abc import Callable, Sequence

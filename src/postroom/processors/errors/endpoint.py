@@ -1,4 +1,8 @@
-"""The views to which Sentry's SDKs send errors: ``api/<project>/envelope/`` and ``api/<project>/store/``."""
+"""The views to which Sentry's SDKs send errors: ``api/<project>/envelope/`` and ``api/<project>/store/``.
+
+Attachments are skipped. For SDKs that send them, a proxy must accept large bodies: ``client_max_body_size 100m;`` in
+nginx.
+"""
 
 import logging
 import re

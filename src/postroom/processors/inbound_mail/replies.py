@@ -1,7 +1,11 @@
 """Separates the sender's own text from quotes, signatures and boilerplate.
 
 Text is removed only if there is evidence that it is an earlier mail, its attribution or a signature. In doubt it
-stays."""
+stays.
+
+Text that the sender has typed into an unmarked quote, as in Outlook, cannot be told from it. It may then appear only
+in ``full_text``, unless a line such as "see my answers below" announces it.
+"""
 
 import re
 from itertools import groupby, pairwise

@@ -2,7 +2,12 @@
 
 If sessions are in the database or in a shared cache, the worker reads the session before it sends. It cannot read
 those in cookies, or in a web server's files or memory. For these it relies on the expiry that was recorded at the
-registration, and on Django's signals."""
+registration, and on Django's signals.
+
+So with those, notifications continue until the recorded expiry even if the session was deleted. The server cannot see
+that a browser has discarded its cookie, nor the expiry of a login without a session. What a push service already
+holds can arrive for up to a day after a login has ended.
+"""
 
 import hashlib
 import time

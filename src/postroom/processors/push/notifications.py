@@ -1,4 +1,10 @@
-"""Sends and withdraws notifications."""
+"""Sends and withdraws notifications.
+
+A badge is ``aps.badge`` for Apple, ``notification_count`` for Android, which adds them up, and
+``navigator.setAppBadge()`` in browsers. Data is beside ``aps``, in the message's ``data``, and in
+``notification.data.data``. It holds strings, and up to 2,000 bytes as JSON. The keys that Postroom and the services
+use, such as ``url``, ``aps`` and ``from``, are refused.
+"""
 
 import hashlib
 import json

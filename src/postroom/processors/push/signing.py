@@ -1,5 +1,9 @@
 """Authenticates requests to the push services, with JSON Web Tokens (RFC 7519) and with the VAPID key (RFC 8292) that
-browsers subscribe to."""
+browsers subscribe to.
+
+Each browser moves to a new key at its next visit. Setting PUSH_VAPID_KEY for the first time loses no subscription,
+but changing it suspends each one until that visit.
+"""
 
 import json
 import time

@@ -1,4 +1,7 @@
-"""Finishes the result of a task whose event has ended without its worker's knowledge."""
+"""Finishes the result of a task whose event has ended without its worker's knowledge.
+
+If the call of ``on_buried`` is lost, the result stays unfinished.
+"""
 
 import logging
 

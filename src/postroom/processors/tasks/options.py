@@ -1,4 +1,7 @@
-"""The options that ``@task`` passes on to its backend, in Django 6.1 and in the package ``django-tasks``."""
+"""The options that ``@task`` passes on to its backend, in Django 6.1 and in the package ``django-tasks``.
+
+Django's own backends refuse them. A task that a schedule in the database starts has the backend's ``timeout``.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
