@@ -3,7 +3,10 @@
 The claims go first, so that their events arrive while the server flushes the settlements to disk.
 
 Another transaction may have locked the row of an event that is to be settled. Then the settlements time out, and are
-repeated without that event. That event stays claimed, and later turns try to settle it again."""
+repeated without that event. That event stays claimed, and later turns try to settle it again.
+
+Later events of its key wait too, and a consumer takes no more events of a queue while 1,000 wait like this.
+"""
 
 import itertools
 import logging

@@ -2,6 +2,9 @@
 
 RabbitMQ cannot delete a single message, so a stream records the ids of these events. Consumers read it when they
 connect, learn of new ids through ``postroom.control``, and delete such an event when it arrives.
+
+A consumer that can reach no replica of the stream takes no events. If RabbitMQ has lost the stream for good, an
+operator must delete it.
 """
 
 import contextlib

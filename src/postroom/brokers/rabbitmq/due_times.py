@@ -3,6 +3,8 @@
 The delay queues alone cannot be trusted with that. A policy may shorten their TTL or their length, and one with
 ``delivery-limit`` makes them pass on an event that has been read a few times. So an event carries its due time, and
 waits again if it arrives early.
+
+This relies on synchronised clocks of publishers and consumers.
 """
 
 import time

@@ -1,4 +1,8 @@
-"""Reads the first ready events of a queue, and deletes some of them."""
+"""Reads the first ready events of a queue, and deletes some of them.
+
+An event that a read pushes over a policy's ``delivery-limit`` is put back at the end of its queue. It stays a dead
+letter if the reader cannot publish. On an adopted quorum queue, a read can count as a delivery.
+"""
 
 import asyncio
 import time

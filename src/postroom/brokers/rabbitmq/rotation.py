@@ -3,6 +3,11 @@
 RabbitMQ counts a returned event as redelivered, and deletes it when that count exceeds the queue's delivery limit. A
 policy can set a low limit, which AMQP does not reveal. So this reader replaces each event that it keeps by a
 confirmed copy. After a whole pass, the queue has the same events in the same order.
+
+No copies are made if the management API shows that the queue has no limit. None can be made during an alarm, or by an
+account that may not publish: then reading is refused if the API shows a limit, and without the API the deliveries
+count. They also count if the reader is killed, or if a full queue refuses the copies. Each copy starts a
+``message-ttl`` anew, so dead letters that are read regularly do not expire.
 """
 
 import asyncio

@@ -7,6 +7,10 @@ which keeps the order, and the other gives the shard up.
 
 A shard's urgent events are in a second queue, whose active consumer may be the other session. So a session passes
 urgent events on only after a delivery from the shard itself has proved that it is the shard's active consumer.
+
+An ordered event that kills its whole consumer runs in isolation from its fifth redelivery on, and only a policy's
+``delivery-limit`` makes it a dead letter. Where accounts that may not create a queue cannot declare it passively
+either (RabbitMQ 4.2.6 and 4.3.0), one session may get all shards.
 """
 
 import asyncio

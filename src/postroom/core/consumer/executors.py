@@ -3,6 +3,12 @@
 An executor either imports the application itself, or is forked from a *template*: an idle copy of an executor, made
 right after its import. If an extension asks for a *main process*, the process that has imported the application is
 itself the template, so that the threads which it has started keep running.
+
+Celery's ``prefork`` pool forks from the main process, whatever that has started, and no executor can be replaced
+while a receiver of ``worker_ready`` runs. With ``--no-fork``, and on macOS, every process sends Celery's startup
+signals. With the other pools, tasks run in the main process: a hard time limit or a crash ends it, and its successor
+sends ``worker_ready`` again. As in Celery, ``worker_max_tasks_per_child`` and ``worker_max_memory_per_child`` do not
+apply to those pools.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""Records the attempts of one consumer. The consumer only adds them to a buffer, which a thread writes."""
+"""Records the attempts of one consumer. The consumer only adds them to a buffer, which a thread writes.
+
+A consumer that cannot write logs a warning. If it is then killed, its gap may be too short or missing.
+"""
 
 import logging
 import os

@@ -1,4 +1,8 @@
-"""The history in a stream, for brokers without tables. A reader loads the latest part of it into memory."""
+"""The history in a stream, for brokers without tables. A reader loads the latest part of it into memory.
+
+RabbitMQ deletes only whole segments of 16 MB, so attempts can stay for weeks beyond the retention. Whoever can read
+the stream can confirm a guessed value of ``search_by`` by its hash.
+"""
 
 import time
 from collections.abc import Sequence

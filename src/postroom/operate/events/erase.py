@@ -1,4 +1,9 @@
-"""Erases everything that contains a value, such as a person's email address, wherever Postroom stores it."""
+"""Erases everything that contains a value, such as a person's email address, wherever Postroom stores it.
+
+It cannot reach disk space that the database has not reused yet, live events, the hashes in RabbitMQ's history stream,
+or an unquoted word of an error in a consumer's memory or in ``alerts.stream``. On RabbitMQ, the ready event of a flow
+is only marked as cancelled.
+"""
 
 import time
 from collections import Counter

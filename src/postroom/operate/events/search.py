@@ -1,4 +1,8 @@
-"""One search over the ready, delayed, running, finished and dead events and the flows of all queues."""
+"""One search over the ready, delayed, running, finished and dead events and the flows of all queues.
+
+A consumer names at most 100 running events of a queue, and only the first of a batch. The others cannot be told from
+prefetched ones. On RabbitMQ, running events are found only by id and name, and prefetched ones not at all.
+"""
 
 import time
 from collections import Counter

@@ -1,4 +1,8 @@
-"""Delivers an alert to a webhook or a mail server, and decides whether it was accepted."""
+"""Delivers an alert to a webhook or a mail server, and decides whether it was accepted.
+
+A mail that is refused for only some recipients is not sent again. Discord gets only the text, shortened and with
+mentions disabled.
+"""
 
 import base64
 import email.policy

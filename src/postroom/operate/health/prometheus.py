@@ -1,4 +1,9 @@
-"""All numbers in Prometheus's text format: https://prometheus.io/docs/instrumenting/exposition_formats/"""
+"""All numbers in Prometheus's text format: https://prometheus.io/docs/instrumenting/exposition_formats/
+
+Counters begin at 0 for queues, and for up to 200 known names in each; further names count as ``(other)``. A name that
+was not known appears only with its first attempt, which ``increase()`` misses. A consumer with hundreds of active
+names reports less often than once a minute.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate

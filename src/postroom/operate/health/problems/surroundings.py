@@ -1,4 +1,8 @@
-"""Finds problems in the surroundings of the queues: disks, databases and live servers."""
+"""Finds problems in the surroundings of the queues: disks, databases and live servers.
+
+PostgreSQL's disk is checked only over loopback or a Unix socket, by a role with ``pg_read_all_settings``. The live
+servers count as up while any one writes its heartbeat, and a mounted one is not watched.
+"""
 
 import time
 from collections.abc import Iterable, Iterator
