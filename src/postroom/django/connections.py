@@ -4,7 +4,21 @@ On each thread that runs code of an event, a connection that is broken or older 
 afterwards, an open transaction is rolled back, and Django's wrapper is restored (``wrapper_state``). If a transaction
 is open before the event, it belongs to a test and its connection stays as it is. With the default of CONN_MAX_AGE,
 ``idle_connections`` keeps what Django closes for a later event. ``runtime.statements`` watches the connections
-meanwhile, so that it can cancel their statements."""
+meanwhile, so that it can cancel their statements.
+
+This covers the worker's thread, the steps of flows, ``on_buried``, and the threads of ``sync_to_async``. With
+``thread_sensitive=False``, ``asyncio.to_thread`` and ``run_in_executor(None, …)``, each call starts clean. A thread
+of the application's own must close its connections itself.
+
+A reset cannot remove a custom setting such as ``app.tenant``, which would then read ``''`` instead of NULL. So the
+connection is closed after an event that sets one, or calls ``setseed()``, through Django's cursor. If a database
+function sets it, read it as ``NULLIF(current_setting('app.tenant', true), '')``. What an extension such as ``dblink``
+keeps in the session also survives; a worker that leaves such state can end with ``connection.close()``. With
+mysqlclient and CONN_MAX_AGE, a BEGIN in raw SQL goes unnoticed.
+
+Django sets ``assume_role`` once per session, so PgBouncer's transaction mode passes that role on to other clients of
+the same login. Postroom's own connections set it for each transaction there.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,10 @@
-"""Publishes as part of a transaction: until the commit, the event is a row of the outbox."""
+"""Publishes as part of a transaction: until the commit, the event is a row of the outbox.
+
+A read-only transaction, as on a replica, cannot store an event, so the event joins another open transaction. Without
+one, it is published when the ``atomic()`` block exits without a rollback, or at once if the routers allow no tables
+in that database. Such a transaction is recognised by the server's ``read_only`` on MySQL and MariaDB, and by
+``mode=ro`` or ``query_only`` on SQLite. In other cases the caller must choose with ``using``.
+"""
 
 import threading
 import time

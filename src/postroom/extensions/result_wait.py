@@ -2,6 +2,11 @@
 
 Each poll reads one row of the table ``results``, and about once a second the history. The event is looked up in full
 only when one of them has an outcome, because it may have been requeued since, and once more at the timeout.
+
+If an id is used again, the wait is for the new call, whose outcome replaces the earlier one; with ``once=True`` the
+first result stays. While the new call cannot be seen, in an outbox or in a queue of RabbitMQ, the earlier outcome is
+reported. An expired result stays readable until a cleanup. With ``once=True``, a result is lost if the executor dies
+right after the commit of the last attempt.
 """
 
 import time

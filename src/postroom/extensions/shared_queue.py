@@ -2,6 +2,10 @@
 
 The queue has one ``Assignment``, whose worker calls the job that the event's name selects. Each job has an assignment
 of its own inside that, from which the executor takes the type of the arguments and the rules for retries.
+
+An event's id ends in its job's name, so two jobs may use the same ``event_id``. A job's ``status``, ``result`` and
+``cancel`` take either form, and calls that name only the queue need the whole id. The event of a job that a consumer
+does not know waits for newer code, and uses none of the queue's ``rate``.
 """
 
 from collections.abc import Callable, Mapping

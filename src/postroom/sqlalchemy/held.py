@@ -10,6 +10,14 @@ whether the session has written. If it has not, the events depend on nothing, an
 
 The functions that settle events use the session's connections. They return the publishing as a ``Publish``, so that
 the caller can first release the connection, or move to another thread.
+
+On PostgreSQL a failed statement ends the transaction. If a request catches the error and answers without a rollback,
+its events are published if the transaction had only run ``select()``, and discarded if it had written. After a
+``text()`` statement that cannot be known, so the request fails.
+
+A session that stays open in a worker or a WebSocket holds its events until it commits or the scope ends.
+``send_event`` does not wait for a session that has not written, unless that was begun explicitly or the worker is
+``once=True``.
 """
 
 import logging

@@ -4,6 +4,12 @@ A context variable lists the sessions that were created or used in a context. Ch
 entry names its task, and other tasks ignore it. A thread that has inherited the list works for the task that waits
 for it, and may use every entry. FastAPI runs a blocking dependency in a copy of the context that it then discards, so
 such sessions are also listed in the ``Scope`` of their request.
+
+``asyncio.gather(a.aenqueue(), b.aenqueue())`` and ``wait_for`` join the caller's session, but a task with a coroutine
+of the application's does not until it has used that session. A background task of Starlette joins the request's
+session only if that has uncommitted writes, or once the task has used it. A scoped session is joined before its first
+use only in a request or a worker. A publish that cannot join an open transaction takes effect at once, and logs a
+warning.
 """
 
 import asyncio

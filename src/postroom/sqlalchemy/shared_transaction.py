@@ -8,6 +8,11 @@ instead.
 
 Which guest has written is asked only when guests take turns or one is left open, so a worker with one session pays
 nothing for it.
+
+The attempt also fails if a session is left open with uncommitted writes, if the worker changes the isolation level,
+or if it writes with a session that was in use before it began, or with the blocking engine in async code. A thread
+joins only if it has the worker's context, as with ``asyncio.to_thread``. A session's ``after_commit`` listeners run
+before anything is stored.
 """
 
 from collections.abc import Callable

@@ -3,6 +3,9 @@
 The ORM knows the objects that are not flushed yet, and the database knows the rest. PostgreSQL is asked with a query,
 and SQLite's driver has a counter. On MariaDB and MySQL, a statement is a write if SQLAlchemy has compiled it from
 ``insert``, ``update`` or ``delete``, or if the server reports affected rows.
+
+So ``SELECT … FOR UPDATE`` is a read. On MariaDB and MySQL, a write in a stored function, on the driver's cursor or in
+``text("… RETURNING")`` is not seen, and its caller must pass ``connection=session``.
 """
 
 import asyncio

@@ -2,6 +2,10 @@
 
 What a transaction publishes or cancels is kept in memory. A watcher tells when the transaction has committed:
 ``commits_sqlalchemy`` has the one for SQLAlchemy, and ``commits_driver`` those for the connections of drivers.
+
+A connection that is passed instead of a session must commit; releasing a savepoint is not enough. A driver's own
+connection to MariaDB or MySQL needs the outbox's table and the setting ``outbox``, as in production. If a test
+neither publishes in a session nor binds one to a connection, ``once=True`` uses the bound engine.
 """
 
 import asyncio

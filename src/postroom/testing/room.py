@@ -1,4 +1,8 @@
-"""The queues of a test."""
+"""The queues of a test.
+
+A child process of the test cannot reach them, so its publish raises SettingsError. Django's callbacks that
+``captureOnCommitCallbacks`` has run do not run again in a drain.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,13 @@
-"""When periodic events are due: ``every="5m"``, or ``every=cron("0 7 * * mon", timezone="Europe/Berlin")``."""
+"""When periodic events are due: ``every="5m"``, or ``every=cron("0 7 * * mon", timezone="Europe/Berlin")``.
+
+In an expression, a step starts again in each hour, so ``*/45`` means the minutes 0 and 45. ``?`` means ``*``, ``LW``
+is the month's last working day, and a range may wrap around. Where clocks change by half an hour, as on Lord Howe
+Island, an hourly schedule can skip a run.
+
+An event that has not started ``MISSED_AFTER`` its time is dropped once a later one is due. That does not apply with
+``missed="all"``, to batch workers and flows, or to retries, redeliveries, requeued dead letters and the events of
+``schedule run``.
+"""
 
 import re
 from collections.abc import Iterator

@@ -1,4 +1,13 @@
-"""Implements ``connection=``: joins the transaction of the caller's connection, whether it is blocking or async."""
+"""Implements ``connection=``: joins the transaction of the caller's connection, whether it is blocking or async.
+
+In autocommit, the event is committed at once. Inside psycopg's ``pipeline()``, a publish waits for the result of its
+own statement. Without ``bind``, a session that has several databases must pass
+``session.connection(bind_arguments={"mapper": Order})``.
+
+An outbox in the broker's own database is bypassed, except while the current role has no privileges on the broker's
+tables, or events that this process wrote with such a role still wait there. Consumers publish what is left in that
+outbox. Without Django, that needs ``bind`` or the setting ``outbox``, and new events can overtake the old ones.
+"""
 
 import inspect
 import sys

@@ -1,4 +1,13 @@
-"""Cancels events, for ``cancel_event``, commands and the dashboard."""
+"""Cancels events, for ``cancel_event``, commands and the dashboard.
+
+If the broker is the transaction's own PostgreSQL database, the commit deletes the event. One that is running then
+runs to its end, unless ``running`` is set, and is not retried. At REPEATABLE READ and SERIALIZABLE, an event that was
+published after the snapshot is not found, and the commit may raise a serialization failure.
+
+On RabbitMQ, an event may still run if its consumer is lost right after it has answered. The cancellation of a ready
+event is remembered for 7 days or 100,000 later ones, and meanwhile also deletes a new event with the same id. A call
+waits for other readers of the delayed events, and raises BrokerError if they take too long.
+"""
 
 from collections.abc import Callable
 from functools import partial

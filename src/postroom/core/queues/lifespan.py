@@ -1,4 +1,10 @@
-"""``lifespan``: resources that a process opens before its first event, and closes after its last."""
+"""``lifespan``: resources that a process opens before its first event, and closes after its last.
+
+Lifespans start in the order of their declaration, in each executor and in the process that calls ``on_buried``. If
+one fails to start, a reload or ``--until-empty`` fails. If one ends early, as when a task of its task group fails,
+its executor is replaced. The cleanup must finish within ``--grace``. A worker that is not async may read the state of
+an async lifespan, but cannot use its async clients.
+"""
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

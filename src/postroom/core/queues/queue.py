@@ -1,4 +1,9 @@
-"""``Queue``, which declares a queue's name, its payload type, its retries and its limits."""
+"""``Queue``, which declares a queue's name, its payload type, its retries and its limits.
+
+With ``unique_by``, an event with a delay is compared when it is due. Events with ``expires``, steps of flows and
+events from other programs always run. A rate starts afresh when the queue's options change, after a purge, and after
+a crash or failover of PostgreSQL. Batch workers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
+"""
 
 import copy
 import re
