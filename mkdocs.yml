@@ -134,6 +134,13 @@ nav:
       - Comparison: compare.md
   - Reference:
       - API: reference/api.md
+      - "API: jobs": reference/api/jobs.md
+      - "API: inside a job": reference/api/running.md
+      - "API: status": reference/api/status.md
+      - "API: flows": reference/api/flows.md
+      - "API: queues": reference/api/queues.md
+      - "API: live events": reference/api/live.md
+      - "API: setup and testing": reference/api/setup.md
       - Commands: reference/commands.md
       - Settings: reference/settings.md
       - Limits: reference/limits.md

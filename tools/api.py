@@ -2,11 +2,13 @@
 
 Some of them are assembled at run time, and most are defined in private modules. So this replaces each name that has
 a directive in the reference by a copy with only its public members, and with annotations that name no module.
+The package is loaded once, by whichever page is built first, so the first directive of each page names this file.
 """
 
 import inspect
 import re
 import textwrap
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -30,19 +32,22 @@ MEMBERS = {"Queue": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)
 ALIASES = {"QueueLike": "Queue | Job | str", "Pause": "float | timedelta | datetime", "Missed": "str"}
 
 
-def directives(page: str) -> dict[str, str]:
-    """Returns the anchor of each directive's heading, by the directive's path."""
-    found = re.findall(r"^### (.+)\n\n::: (\S+)", (REFERENCE / page).read_text("utf-8"), re.MULTILINE)
-    return {path: slugify(case="lower")(heading, "-") for heading, path in found}  # as in mkdocs.yml
+def directives(pages: Iterable[Path]) -> dict[str, str]:
+    """Returns the link to each directive's heading, by its path below ``postroom``. The pages are in one folder."""
+    anchor = slugify(case="lower")  # as in mkdocs.yml
+    return {
+        path: f"{page.name}#{anchor(heading, '-')}"
+        for page in pages
+        for heading, path in re.findall(r"^### (.+)\n\n::: postroom\.(\S+)", page.read_text("utf-8"), re.MULTILINE)
+    }
 
 
 class PublicNames(griffe.Extension):
     def on_package(self, *, pkg: griffe.Module, **kwargs: Any) -> None:
         copies = {}
-        for page in ("api.md", "errors.md"):
-            anchors = directives(page)
-            copier = Copier(pkg, {path.removeprefix("postroom."): anchor for path, anchor in anchors.items()})
-            copies |= {path: copier.public(path) for path in copier.anchors}
+        for pages in (sorted(REFERENCE.glob("api/*.md")), [REFERENCE / "errors.md"]):
+            copier = Copier(pkg, directives(pages))
+            copies |= {path: copier.public(path) for path in copier.links}
         for path, copy in copies.items():
             if copy.is_function or "__init__" in copy.members:
                 copy.docstring.parsed.insert(0, signature(copy))
@@ -51,9 +56,9 @@ class PublicNames(griffe.Extension):
 
 
 class Copier:
-    def __init__(self, package: griffe.Module, anchors: dict[str, str]) -> None:
+    def __init__(self, package: griffe.Module, links: dict[str, str]) -> None:
         self.package = package
-        self.anchors = anchors
+        self.links = links
 
     def public(self, path: str) -> Any:
         name = path.rpartition(".")[2]
@@ -111,7 +116,7 @@ class Copier:
         return options
 
     def link(self, name: re.Match[str]) -> str:
-        return f"[{name[0]}](#{self.anchors[name[1]]})" if name[1] in self.anchors else name[0]
+        return f"[{name[0]}]({self.links[name[1]]})" if name[1] in self.links else name[0]
 
 
 def signature(public: Any) -> griffe.DocstringSectionText:
@@ -145,13 +150,17 @@ def parameters(source: Any) -> list[griffe.Parameter]:
             if each.is_attribute and each.annotation and "instance-attribute" in each.labels
         ]
     return [
-        griffe.Parameter(each.name, annotation=plain(each.annotation), kind=kind, default=value(source, default))
+        griffe.Parameter(
+            each.name, annotation=plain(each.annotation), kind=kind, default=value(source, each.name, default)
+        )
         for each, kind, default in found
     ]
 
 
-def value(source: Any, default: Any) -> str | None:
+def value(source: Any, name: str, default: Any) -> str | None:
     """Returns a default as text, with the value of a constant in place of its name."""
+    if str(default) == "UNSET":  # an option that a flow passes on to its queue only if it is given
+        default = source.package["Queue"].parameters[name].default
     if isinstance(default, griffe.ExprName) and default.name.isupper():
         default = source.modules_collection[default.canonical_path].value
     return None if default is None else str(default)
@@ -159,6 +168,6 @@ def value(source: Any, default: Any) -> str | None:
 
 def plain(annotation: Any) -> str | None:
     """Returns an annotation as text, or None if it would tell the reader nothing."""
-    if annotation is None or str(annotation) in ("Any", "F"):
+    if annotation is None or str(annotation) in ("Any", "F", "UnsetType"):
         return None
-    return re.sub(r"\w+", lambda word: ALIASES.get(word[0], word[0]), str(annotation))
+    return re.sub(r"\w+", lambda word: ALIASES.get(word[0], word[0]), str(annotation).replace(" | UnsetType", ""))

@@ -27,7 +27,8 @@ def page(name: str) -> str:
     return (REFERENCE / f"{name}.md").read_text("utf-8")
 
 
-DIRECTIVES = re.findall(r"^::: (\S+)$", page("api"), re.MULTILINE)
+API = sorted(f"api/{path.stem}" for path in REFERENCE.glob("api/*.md"))
+DIRECTIVES = re.findall(r"^::: (\S+)$", "".join(map(page, API)), re.MULTILINE)
 INTERNAL = {"attach", "answer", "record"}
 CALLED_CLASSES = (
     postroom.Queue,
@@ -73,6 +74,11 @@ def test_every_public_name_has_a_directive(module: str) -> None:
     shown = [resolve_name(path) for path in DIRECTIVES]
     public = resolve_name(f"postroom{module}")
     assert not [name for name in public.__all__ if getattr(public, name) not in shown]
+
+
+@pytest.mark.parametrize("name", [*API, "errors"])
+def test_the_first_directive_of_a_page_loads_the_extension(name: str) -> None:
+    assert "extensions: [tools/api.py]" in page(name).partition("\n::: ")[2].splitlines()[1]
 
 
 @pytest.mark.parametrize("path", DIRECTIVES)

@@ -1,4 +1,4 @@
-"""The numbers in the table of limits are those of the code."""
+"""The numbers in the tables of limits are those of the code."""
 
 import ast
 import inspect
@@ -34,53 +34,45 @@ def expected() -> dict[str, list[float]]:
     return {
         "a payload, as JSON": [max_bytes / MIB, *of("base.wire.message", "MAX_BODY_BYTES", unit=MIB)],
         "nesting": of("base.wire.codec", "SAFE_DEPTH"),
-        "an event's headers": of(
-            "base.wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"
-        ),
-        "an event's id": [128, 255],  # see test_limits_without_a_constant
+        "headers": of("base.wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"),
+        "an id": [128, 255],  # see test_limits_without_a_constant
         "an event's name": of("base.wire.headers", "MAX_NAME_LENGTH"),
         "a key": of("base.wire.message", "MAX_KEY_BYTES"),
         "waiting for another": of("brokers.rabbitmq.readers", "TIMEOUT"),
         "the silence of": of("core.consumer.orphans", "LOST_AFTER"),
-        "attempts to store": of("celery.endings", "RECORD_TIMEOUT", unit=DAY),
-        "calls of a task": of("core.consumer.task_rates", "MAX_REMEMBERED"),
         "a delay": of("base.wire.message", "MAX_DELAY", unit=DAY),
         "the backoff": of("base.policy.retry", "MAX_BACKOFF", unit=HOUR),
         "a wait for newer code": of("base.policy.retry", "NEWER_CODE_TIMEOUT", unit=DAY),
-        "an error and": of("base.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
-        "an id in": of("extensions.inbox.cleanup", "KEPT", unit=DAY),
-        "events that one purge": of("core.queues.deleted_events", "MAX_REPORTED")
+        "a dead letter's": of("base.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
+        "deduplication": of("extensions.inbox.cleanup", "KEPT", unit=DAY),
+        "cancellations": of("core.queues.deleted_events", "MAX_REPORTED")
         + of("core.queues.deleted_events", "MAX_REPORTED_BYTES", unit=10**6),
-        "a [kept result]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
-        "the [output]": of("extensions.output.writer", "MAX_OUTPUT_BYTES", unit=MB),
-        "the name of a [schedule]": of("extensions.schedules.schedules", "MAX_NAME_LENGTH"),
-        "a [reply]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
-        "replies that": of("brokers.pending", "MAX_PENDING"),
-        "the result of a flow": [],
-        "the parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
+        "a kept result": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
+        "an attempt's output": of("extensions.output.writer", "MAX_OUTPUT_BYTES", unit=MB),
+        "a schedule's name": of("extensions.schedules.schedules", "MAX_NAME_LENGTH"),
+        "a reply": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
+        "pending requests": of("brokers.pending", "MAX_PENDING"),
+        "a step's result": [],
+        "parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
         "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),
-        "the wait of a call": of("extensions.job_arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
-        "the number of queues": [],
-        "jobs that `postroom worker` runs": of("base.policy.sizing", "MAX_THREADS", "MAX_TASKS"),
+        "a wait with an unknown": of("extensions.job_arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
+        "concurrent jobs": of("base.policy.sizing", "MAX_THREADS", "MAX_TASKS"),
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
-        "events that a consumer holds": of("base.policy.prefetch", "MAX_HELD"),
-        "unconfirmed": of("brokers.rabbitmq.sender", "MAX_UNCONFIRMED")
-        + of("brokers.rabbitmq.sender", "MAX_UNCONFIRMED_BYTES", unit=MIB),
-        "missed times": of("base.schedules.schedule_times", "MAX_MISSED"),
-        "a [live event]": of("live.send", "MAX_EVENT_BYTES", "MAX_EVENT_DEPTH"),
+        "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),
+        "missed runs": of("base.schedules.schedule_times", "MAX_MISSED"),
+        "a live event": of("live.send", "MAX_EVENT_BYTES", "MAX_EVENT_DEPTH"),
         "the history": [HistoryOptions().days, HistoryOptions().size / 10**9],
         "fields in": of("core.queues.queue", "MAX_SEARCH_FIELDS"),
         "values of": of("core.history.attempt", "MAX_VALUES", "MAX_VALUE_LENGTH"),
         "a payload with": of("core.history.recorder", "MAX_PAYLOAD_BYTES"),
-        "the log of": of("core.executor.kept_log", "MAX_LINES", "MAX_CHARACTERS"),
+        "a log with": of("core.executor.kept_log", "MAX_LINES", "MAX_CHARACTERS"),
         "a recorded error": of("core.history.recorder", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
-        "attempts that a consumer": of("core.history.recorder", "MAX_BUFFERED", "MAX_UNWRITTEN", unit=MB),
-        "attempts that are searched": of("operate.events.search", "RECENT"),
-        "events that are searched": of("brokers.interface.inspection", "MAX_PEEKED")
+        "attempts searched": of("operate.events.search", "RECENT"),
+        "jobs searched": of("brokers.interface.inspection", "MAX_PEEKED")
         + of("operate.events.search", "MAX_DELAYED"),
-        "events of one action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search", "MAX_SELECTED"),
-        "attempts and published": of("operate.events.story", "MAX_ATTEMPTS", "MAX_CHILDREN"),
+        "one bulk action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search", "MAX_SELECTED"),
+        "attempts, children": of("operate.events.story", "MAX_ATTEMPTS", "MAX_CHILDREN"),
         "the audit log": of("extensions.results.results", "MAX_RETENTION", unit=DAY)
         + of("base.wire.stream", "STREAM_RETENTION", unit=DAY),
         "a reason": of("operate.events.audit", "MAX_TEXT_LENGTH"),
@@ -88,7 +80,7 @@ def expected() -> dict[str, list[float]]:
         "a mail's attachments": of(f"{mail}.mail", "MAX_ATTACHMENTS"),
         "a mail": of(f"{mail}.accept", "LARGEST") + of(f"{mail}.mime", "MAX_PARTS", "MAX_DEPTH"),
         "replies of one user": of(f"{mail}.workers", "MOST_ANSWERS"),
-        "an envelope": of(f"{errors}.envelope", "MAX_BYTES", unit=MIB)
+        "an error report": of(f"{errors}.envelope", "MAX_BYTES", unit=MIB)
         + of(f"{errors}.envelope", "MAX_ITEMS")
         + of(f"{errors}.envelope", "MAX_SKIPPED_BYTES", unit=MIB),
         "errors from one address": of(f"{errors}.rate_limit", "MAX_PER_MINUTE"),
@@ -97,9 +89,9 @@ def expected() -> dict[str, list[float]]:
 
 def test_each_row_has_the_numbers_of_the_code() -> None:
     wanted, stated = expected(), {}
-    rows = [line.split("|")[1:3] for line in PAGE.read_text().splitlines() if line.startswith("| ")][1:]
+    rows = [line.split("|")[1:3] for line in PAGE.read_text().splitlines() if line.startswith("| ")]
     for what, limit in rows:
-        if limit.strip():
+        if what.strip() != "what":
             key = next((key for key in wanted if what.strip().startswith(key)), what)
             stated[key] = [int(number.replace(",", "")) for number in re.findall(r"\d+(?:,\d{3})*", limit)]
     assert stated == wanted

@@ -28,7 +28,7 @@ def test_assistants_get_markdown_with_working_links_and_the_docstrings(tmp_path:
     for page in (tmp_path / "llms.txt", *tmp_path.rglob("*.md")):
         for link in links(page):
             assert ":" in link or (page.parent / link.partition("#")[0]).exists(), f"{page}: {link}"
-    api = (tmp_path / "reference/api.md").read_text("utf-8")
+    api = (tmp_path / "reference/api/jobs.md").read_text("utf-8")
     assert "max_crashes" in api
     assert "\n::: " not in api
     assert api in (tmp_path / "llms-full.txt").read_text("utf-8")

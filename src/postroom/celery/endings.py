@@ -2,6 +2,11 @@
 
 The worker does that itself when it can, and then returns or raises ``Bury`` or ``Drop``. The consumer marks every
 other ending as ``UNRECORDED``, and keeps the event until ``record`` has succeeded in another process.
+
+A consumer that is cut off for over a minute counts as dead. If its task still succeeds, it gets both its errback and
+its callback, and its dead letter lacks the error's message. After a kill, tasks that were about to start count as
+lost too. A task that runs while PostgreSQL crashes, fails over or moves may have lost its writes: unless its success
+is stored, it becomes a dead letter, or runs again with ``acks_late``.
 """
 
 import logging

@@ -1,4 +1,8 @@
-"""Does what Celery's worker does when it starts and stops, and sends the same signals."""
+"""Does what Celery's worker does when it starts and stops, and sends the same signals.
+
+Receivers get an object with the configuration in the place of Celery's worker or consumer. It has no timer, hub or
+connection, and ``task_consumer.queues`` only from ``worker_ready`` on.
+"""
 
 import logging
 import multiprocessing

@@ -1,4 +1,9 @@
-"""Runs a task's event with Celery's tracer, which calls the task and handles its result, retries and canvas."""
+"""Runs a task's event with Celery's tracer, which calls the task and handles its result, retries and canvas.
+
+Unlike Celery, this enforces time limits and ``terminate`` on threads too, by raising an exception in the task. If the
+task does not end, a new process takes over the pool, and the old one is killed when its other tasks have ended, or
+after about 30 seconds if it stops answering. A ``MemoryError`` fails only its task, as if its process had died.
+"""
 
 import logging
 import math

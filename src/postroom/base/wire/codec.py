@@ -136,7 +136,9 @@ class Codec(Generic[P]):
 
     ``type`` may be ``dict``, a TypedDict, a dataclass, a ``msgspec.Struct``, any other type msgspec knows
     (https://jcristharif.com/msgspec/supported-types.html), a pydantic model, a list, dict or union of models, or
-    ``Any``.
+    ``Any``. A model that would arrive as another one of its union is refused. An error names the field but not the
+    value, so it leaves out the message of the application's own validator.
+
     Raises DeclarationError when it is none of these.
     """
 
