@@ -70,9 +70,11 @@ nav:
       - Define and enqueue: how-to/jobs.md
       - Transactions: how-to/transactions.md
       - Retries and dead letters: how-to/retries.md
+      - Timeouts: how-to/timeouts.md
       - Schedules: how-to/schedules.md
       - Schedules for each user: how-to/user-schedules.md
       - Limits and priorities: how-to/limits.md
+      - Order: how-to/order.md
       - Deduplication: how-to/once.md
       - Status and results: how-to/status.md
       - Stream a job's output: how-to/output.md
@@ -107,7 +109,7 @@ nav:
       - Page views: how-to/activity.md
       - Markdown: how-to/markdown.md
       - Django's tasks: how-to/django-tasks.md
-      - Schedules in the database: how-to/django-schedules.md
+      - Schedules in the admin: how-to/django-schedules.md
   - Production:
       - Choose a broker: reference/brokers.md
       - PostgreSQL: how-to/postgresql.md
@@ -115,7 +117,8 @@ nav:
       - Alembic: how-to/alembic.md
       - Deploy: operations.md
       - Containers: containers.md
-      - Consumers and sizing: how-to/consumers.md
+      - Hosted services: hosting.md
+      - Workers and sizing: how-to/consumers.md
       - Backup: backup.md
       - Security: security.md
   - Operate:
@@ -149,10 +152,12 @@ nav:
       - Celery's settings: reference/celery.md
       - Message format: reference/messages.md
   - Project:
+      - Contents: contents.md
       - Upgrading: upgrading.md
       - Public API and stability: reference/public-interface.md
       - Security policy: security-policy.md
       - Contributing: contributing.md
       - Soaks: soaks.md
+      - Benchmarks: benchmarks.md
       - Architecture: architecture.md
       - Dependencies: dependencies.md

@@ -44,7 +44,7 @@ STUCK = 90.0
 LATE_ON_RABBITMQ = 180.0
 """Seconds by which a delayed event may be late after a restart of RabbitMQ, as docs/reference/brokers.md says."""
 STALLED_FLOW = 600.0
-"""Seconds for which a flow may pause after two consumers have held its event, as flow-failures.md says."""
+"""Seconds for which a flow may pause after two consumers have held its event, as extensions/flows/store.py says."""
 LEAST = 4.0
 """Seconds of load in a round without faults."""
 ALL_FLOWS = (*FLOW_QUEUES, STREAMING_FLOW)
