@@ -35,7 +35,9 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
 
 plugins:
-  - search
+  - search:
+      # A result must have every word of the query. Treating filler words as separators lets whole questions match.
+      separator: '[\s\-_,:!?=\[\]()\\"`/]+|\.(?!\d)|\b(?:[Aa]|[Aa]n|[Tt]he|[Ii]|[Mm]y|[Mm]e|[Oo]ur|[Ww]e|[Yy]ou|[Yy]our|[Hh]ow|[Ww]hat|[Ww]here|[Ww]hen|[Ww]hy|[Ww]hich|[Dd]o|[Dd]oes|[Cc]an|[Ss]hould|[Ii]s|[Aa]re|[Bb]e|[Bb]eing|[Ii]t|[Ii]ts|[Tt]his|[Tt]hat|[Tt]hem|[Tt]o|[Oo]f|[Oo]n|[Ii]n|[Aa]t|[Ff]or|[Ff]rom|[Ww]ith|[Aa]nd|[Oo]r|[Oo]nly|[Tt]oo)\b'
   - mkdocstrings:
       handlers:
         python:

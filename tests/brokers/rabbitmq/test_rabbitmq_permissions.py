@@ -345,7 +345,7 @@ def test_a_worker_that_may_not_ask_for_its_queues(
         web.publish(queue, [message()], 0, PATIENCE)
     deploy.newest(CANCELLED)
     gone = message()
-    assert deploy.cancel("unasked", gone.id, running=False) is None
+    assert deploy.cancel("unasked", gone.id, running=False).answer is None
     web.publish("unasked", [gone], 0, PATIENCE)
     ask = Channel.call
 

@@ -64,8 +64,8 @@ class Event(Struct, frozen=True):
         ``progress(3, 10, "page 3")``.
 
         It is cheap, so call it as often as you like: the consumer gets the latest report up to 20 times a second.
-        Outside a consumer, and in a worker's child process, it does nothing. In a batch, each of ``current_events``
-        has its own progress, and the first one's is shown for the batch.
+        In a direct call, and in a process that the job has forked, it does nothing. In a batch, each of
+        ``current_events`` has its own progress, and the first one's is shown for the batch.
 
         Args:
             done: How much of the work is done.

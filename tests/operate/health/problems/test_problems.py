@@ -89,15 +89,15 @@ def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) 
 
 
 @pytest.mark.medium
-def test_a_flood_that_a_limit_postpones_is_shown_until_it_is_purged(local: Project) -> None:
+def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Project) -> None:
     edit(local, "queues", "max_attempts=1", 'rate="1/m", limit_by=lambda event: event.email')
     with consuming(local) as consumer:
         publish(local, *range(100, 300))
-        eventually(lambda: local.look(local.invites).delayed == 199, consumer)
+        eventually(lambda: local.look(local.invites).ready == 199, consumer)
         eventually(lambda: "one key floods it" in check(local, "queues").out, consumer)
-        assert f"postroom peek {local.invites} --delayed" in check(local).out
+        assert f"postroom peek {local.invites}" in check(local).out
         page = first_page(local)
-        assert "199 postponed events" in page
+        assert "199 events waiting" in page
         assert re.search(r"about 3 h[^<]* to clear", page)
         local.ok("purge_queue", local.invites, "--yes")
         assert check(local, "queues").status == 0
