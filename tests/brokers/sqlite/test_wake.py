@@ -1,6 +1,7 @@
 """Datagrams between the processes of one user."""
 
 import contextlib
+import errno
 import os
 import select
 import shutil
@@ -141,3 +142,39 @@ def test_consumers_that_answer_from_sockets_without_a_name_are_counted_apart(dat
         answering.start()
         assert Asking("memory://nameless").reports({"q": 2}, PATIENCE) == expected
         answering.join()
+
+
+class MacSocket(socket.socket):
+    """Has the small default buffers of macOS, and reports a full one as macOS does."""
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self.sizes = {socket.SO_SNDBUF: 2048, socket.SO_RCVBUF: 4096}
+        self.refusals = 0
+
+    def setsockopt(self, level, option, value) -> None:
+        self.sizes[option] = value
+
+    def sendto(self, data, address) -> int:
+        if len(data) > self.sizes[socket.SO_SNDBUF]:
+            raise OSError(errno.EMSGSIZE, "Message too long")
+        if self.refusals:
+            self.refusals -= 1
+            raise OSError(errno.ENOBUFS, "No buffer space available")
+        return super().sendto(data, address)
+
+
+@pytest.mark.parametrize("refusals", [0, 3], ids=["with room", "while the asker has no room"])
+def test_large_reports_arrive_on_macos(database: str, refusals: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "socket", MacSocket)
+    monkeypatch.setattr(questions, "SEND_TIMEOUT", PATIENCE)
+    reports = [WorkerReport("c" * 40_000, queue, 1.0, 1, None, 0.0, 0, 0, None, None) for queue in ("one", "two")]
+    with (
+        contextlib.closing(wake.WakeSocket(database)) as asker,
+        contextlib.closing(wake.WakeSocket(database)) as consumer,
+    ):
+        consumer.socket.refusals = refusals
+        questions.answer(consumer, asker.address, None, SimpleNamespace(asked=lambda question: reports))
+        datagrams = [asker.socket.recv(questions.MAX_RECEIVE_SIZE) for _ in reports]
+    assert [msgspec.json.decode(each, type=WorkerReport) for each in datagrams] == reports
+    assert asker.socket.sizes[socket.SO_RCVBUF] > sum(map(len, datagrams))

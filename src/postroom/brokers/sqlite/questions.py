@@ -2,7 +2,6 @@
 
 import contextlib
 import select
-import sys
 import time
 from collections.abc import Collection, Iterable
 
@@ -15,12 +14,11 @@ from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
 
-from .wake import ASKING, WakeSocket
+from .wake import ASKING, NO_ROOM, WakeSocket
 
 RESEND_INTERVAL = 0.5  # seconds after which all consumers are asked again: an answer may have been dropped
 SEND_TIMEOUT = 0.5  # seconds that an answer of several datagrams may wait for room
 MAX_RECEIVE_SIZE = 1 << 16  # bytes of a datagram
-MAX_SEND_SIZE = 2048 if sys.platform == "darwin" else MAX_RECEIVE_SIZE  # macOS sends no larger one
 LAST = b"\n"  # ends the last datagram of an answer, except those of release 0.2 and earlier
 
 
@@ -87,11 +85,11 @@ def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener)
     too large for a datagram are left out."""
     datagrams: list[bytes] = []
     for line in answers.lines(listener.asked(question)):
-        if len(line) >= MAX_SEND_SIZE:
+        if len(line) >= MAX_RECEIVE_SIZE:
             report = msgspec.json.decode(line, type=WorkerReport)
             running = [structs.replace(each, stack="") for each in report.running]
             line = msgspec.json.encode(structs.replace(report, running=running))
-        if datagrams and len(datagrams[-1]) + len(line) + len(LAST) < MAX_SEND_SIZE:
+        if datagrams and len(datagrams[-1]) + len(line) + len(LAST) < MAX_RECEIVE_SIZE:
             datagrams[-1] += b"\n" + line
         else:
             datagrams.append(line)
@@ -103,12 +101,12 @@ def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener)
 
 
 def _send_when_room(mine: WakeSocket, datagram: bytes, asker: str, deadline: float) -> None:
-    """Sends a datagram, and retries until ``deadline`` while the asker's buffer is full; then raises BlockingIOError.
+    """Sends a datagram, and retries until ``deadline`` while the asker's buffer is full; then raises OSError.
     The reports of more than about 500 queues exceed that buffer."""
     while True:
         try:
             return mine.send(datagram, asker)
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
+        except OSError as error:
+            if error.errno not in NO_ROOM or time.monotonic() >= deadline:
                 raise
             time.sleep(0.002)

@@ -29,8 +29,12 @@ SOCKETS = "-sockets"
 """The suffix that turns the database's path into that of the sockets' folder."""
 MAX_FOLDER_LENGTH = 60  # bytes; macOS allows 104 for the whole path
 MAX_WAKE_SIZE = 512
+BUFFER_SIZE = 1 << 18
+"""The bytes of each of a socket's buffers. By default, macOS sends at most 2 KB in a datagram, and holds 4 KB."""
 ASKING = b"?"
 """The prefix of a datagram that carries a question."""
+NO_ROOM = (errno.EAGAIN, errno.ENOBUFS)
+"""The errors with which Linux and macOS refuse a datagram while the receiver's buffer is full."""
 ANYTHING = 0
 """Sent instead of a queue's id, to make a session check for all changes."""
 
@@ -50,6 +54,9 @@ class WakeSocket:
     def __init__(self, database: str, address: str = "") -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.socket.setblocking(False)
+        for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+            with contextlib.suppress(OSError):  # the default is enough to be woken
+                self.socket.setsockopt(socket.SOL_SOCKET, option, BUFFER_SIZE)
         self.address: str | None = None
         self.trouble = ""
         self._database = database
@@ -124,7 +131,7 @@ def notify(database: str, sockets: Sequence[str], queue: int, enough: int) -> No
         try:
             _send(_sender(os.getpid()), data, database, address)
         except OSError as error:
-            if error.errno not in (errno.EAGAIN, errno.ENOBUFS):
+            if error.errno not in NO_ROOM:
                 continue  # dead
             # Its buffer is full, so it has been woken and will look.
         enough -= 1
