@@ -461,3 +461,16 @@ def test_a_clock_that_is_set_back_does_not_hold_delayed_events_up(broker: SQLite
             other.execute("UPDATE events SET due = due + 10800, since = since + 10800, published = published + 10800")
         consumer.subscribe("delayed", 1)
         assert len(consumer.next("delayed", 1) + consumer.next("retried", 1)) == 2
+
+
+@pytest.mark.medium
+def test_macos_is_not_asked_for_the_locks_of_linux() -> None:
+    script = """
+import fcntl, runpy, sys
+from postroom.brokers.sqlite import connection
+fcntl.F_OFD_SETLK = 90
+fcntl.fcntl = lambda *arguments: 0
+sys.platform = "darwin"
+assert not runpy.run_module(connection.__name__)["locks_supported"]()
+"""
+    subprocess.run([sys.executable, "-W", "ignore", "-c", script], check=True)

@@ -9,8 +9,8 @@ SQLite's own locks are POSIX locks. A process loses all of those that it has on 
 descriptor of that file, and a simple ``shutil.copy`` does. Then another process may delete the write-ahead log that
 this one still writes to, or write to it at the same time, and events are lost without an error. So each connection
 also takes locks of its own, on the same bytes where SQLite looks. They are open file description locks
-(``F_OFD_SETLK``), which end only when their own descriptor is closed. Only Linux has them. Elsewhere they do nothing,
-and only the check after each commit notices a deleted log.
+(``F_OFD_SETLK``), which end only when their own descriptor is closed. They are used only on Linux. Elsewhere only the
+check after each commit notices a deleted log.
 """
 
 import fcntl
@@ -43,8 +43,9 @@ _SHARED: Final = (0x40000002, 510)
 """A byte range of the database. A process must lock all of it exclusively before it deletes the log."""
 _WRITER: Final = (0x40000200, 1)
 """A byte of the database that SQLite does not use. A Postroom process locks it while it writes."""
-_F_OFD_SETLK: Final[Any] = getattr(fcntl, "F_OFD_SETLK", 37 if sys.platform == "linux" else None)
-"""A Python that was built with old headers, as some of conda's are, lacks the constant."""
+_F_OFD_SETLK: Final[Any] = getattr(fcntl, "F_OFD_SETLK", 37) if sys.platform == "linux" else None
+"""A Python that was built with old headers, as some of conda's are, lacks the constant. macOS may have it, but its
+``struct flock`` is not the one that ``_set`` packs."""
 _IN_USE: Final = (128, 1)
 """A byte of the log's index (``-shm``). A process that finds it unlocked resets the index."""
 _WAL_FORMAT: Final = b"\x02\x02"
