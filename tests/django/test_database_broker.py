@@ -349,6 +349,12 @@ for alias in "login", "socket", "hosts", "service":
     ]
 
 
+def test_options_that_are_none_are_left_out(shop: Shop, database: Database) -> None:
+    shop.databases({"default": {**database.django, "OPTIONS": {"sslmode": None, "sslrootcert": None}}})
+    shop.runs("invite('a@x')")
+    assert shop.invited() == ["a@x"]
+
+
 TESTS = """
 import pytest
 from django.db import connection, transaction

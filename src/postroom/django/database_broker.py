@@ -76,7 +76,7 @@ def _url(connection: Any, instead: Mapping[str, Any]) -> str:
     left = {
         name: str(int(value) if isinstance(value, bool) else value)
         for name, value in parameters.items()
-        if name not in _OTHERS and not callable(value)
+        if name not in _OTHERS and value is not None and not callable(value)
     }
     if role:
         escaped = role.replace("\\", r"\\").replace(" ", r"\ ")
