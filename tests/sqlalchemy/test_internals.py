@@ -51,6 +51,7 @@ def test_an_older_version_is_refused_by_name(version: str) -> None:
     script = f"""
 import sqlalchemy
 sqlalchemy.__version__ = {version!r}
+del sqlalchemy.SingletonThreadPool  # these versions have it only in sqlalchemy.pool
 from postroom.sqlalchemy import bind
 bind(sqlalchemy.create_engine("sqlite://"))
 """

@@ -10,9 +10,9 @@ from contextlib import closing, contextmanager
 from functools import cache, partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, NullPool, Pool, SingletonThreadPool, StaticPool, event
+from sqlalchemy import Connection, Engine, NullPool, Pool, StaticPool, event
 from sqlalchemy.exc import DisconnectionError
-from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, SingletonThreadPool
 
 from postroom.base.databases import drivers
 from postroom.extend import StatementScope, StatementWatch
