@@ -116,6 +116,14 @@ def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(simulated: Simu
     assert simulated.stop(consumer) == 0
 
 
+def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: SimulatedStage) -> None:
+    (bad,) = simulated.publish("plain", {"do": "kill all"})
+    for _ in range(3):
+        consumer = simulated.consumer("--queue", "plain")
+        simulated.until(lambda: consumer.poll() is not None)  # noqa: B023
+    assert f"plain {bad} is suspected of causing a crash, and now runs alone" in simulated.log(consumer)
+
+
 def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: SimulatedStage) -> None:
     simulated.publish("threads", *({"do": "gate", "n": n} for n in range(4)))
     for _ in range(4):

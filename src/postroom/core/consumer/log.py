@@ -200,6 +200,14 @@ class Log:
         """Logs that a request was answered with an error. ``error`` is the name of the exception."""
         self._write(logging.INFO, event, "is answered with %s", error)
 
+    def runs_alone(self, events: Sequence[Delivery]) -> None:
+        """Names suspects before they start. If they take the consumer down with them, as running out of memory does
+        on Kubernetes, nothing else in the log says which events were running."""
+        text = "is suspected of causing a crash, and now runs alone"
+        if len(events) > 1:
+            text = f"is suspected of causing a crash, and now runs apart in a batch of {len(events)}"
+        self._write(logging.WARNING, events[0], text)
+
     def runs_long(self, event: Delivery, seconds: float, limit: float, stack: str) -> None:
         """Warns that the event has used half of its time limit, and shows where its worker is."""
         self._write(

@@ -161,6 +161,7 @@ class Quarantine:
             queue.suspects.forget(events[0])
             if queue.throttling is not None:
                 queue.throttling.started(events[0])
+            self._deliveries.log.runs_alone([event.delivery for event in events])
             self._pool.run(executor, queue, events)
         else:
             self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
