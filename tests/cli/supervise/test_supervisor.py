@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -30,13 +31,15 @@ PARENT = (
 class Running:
     """A ``postroom run`` and what it has printed."""
 
+    launcher: tuple[str, ...] = ()
+
     def __init__(self, project: Project, *flags: str, **programs: list[str]) -> None:
         settings = SETTINGS.format(programs=programs, folder=str(project.folder))
         (project.folder / "shop" / "__init__.py").write_text(settings)
         self._output = project.folder / "output"
         with self._output.open("wb") as output:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "postroom", "run", *flags],
+                [*self.launcher, sys.executable, "-m", "postroom", "run", *flags],
                 cwd=project.folder,
                 env=project.environment,
                 stdin=subprocess.DEVNULL,
@@ -240,3 +243,17 @@ def test_a_program_is_restarted_although_its_child_holds_its_output(run: Callabl
     running.until(r"(?s)ended with status 3 .* child \d+$")
     assert all_gone([child])
     assert running.end() == 0
+
+
+@pytest.mark.medium
+def test_as_the_first_process_of_a_container_it_reaps_orphans(
+    run: Callable[..., Running], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launcher = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child")
+    if shutil.which("unshare") is None or subprocess.call([*launcher, "true"]):
+        pytest.skip("this user cannot create a namespace for processes")
+    monkeypatch.setattr(Running, "launcher", launcher)
+    # A signal can be sent to a zombie, so the loop ends only when the orphan is reaped.
+    script = "orphan=$(sleep 0.1 >/dev/null & echo $!); while kill -0 $orphan; do sleep 0.1; done; exit 3"
+    running = run(web=["sh", "-c", script])
+    running.until(r"^web     \| ended with status 3 ")

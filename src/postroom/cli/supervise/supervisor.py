@@ -38,6 +38,7 @@ class Supervisor:
         self._grace = grace
         self._output = output
         self._running: dict[str, asyncio.subprocess.Process] = {}
+        self._starting = asyncio.Lock()  # held while a new process is not in ``_running`` yet
         self._stopping = False
         self._wake_up = asyncio.Event()  # ends the backoff before a restart
 
@@ -47,7 +48,9 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self._ask_to_stop)
         loop.add_signal_handler(signal.SIGQUIT, self._stop_at_once)
+        reaping = asyncio.ensure_future(self._reap_orphans())
         await asyncio.gather(*(self._keep_running(program) for program in self._programs))
+        reaping.cancel()
 
     def reload(self) -> None:
         """Sends SIGHUP to the programs that can reload, and starts those that are waiting for a restart."""
@@ -74,6 +77,16 @@ class Supervisor:
         for process in self._running.values():
             _kill_group(process.pid)
 
+    async def _reap_orphans(self) -> None:
+        """The first process of a container inherits all orphans, which stay zombies until it waits for them. The
+        programs themselves are left to asyncio, which needs their exit status."""
+        while os.getpid() == 1:
+            await asyncio.sleep(EXIT_CHECK_INTERVAL)
+            async with self._starting:
+                programs = {process.pid for process in self._running.values()}
+                while (pid := _ended_child()) and pid not in programs:
+                    os.waitpid(pid, 0)
+
     async def _keep_running(self, program: Program) -> None:
         failures = 0
         while not self._stopping:
@@ -99,15 +112,16 @@ class Supervisor:
         """Runs a program in a process group of its own and forwards its output. When it exits, kills the rest of the
         group. Returns a phrase that says how it ended, or why it could not start."""
         try:
-            process = await asyncio.create_subprocess_exec(
-                *program.command,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                env={**os.environ, "PYTHONUNBUFFERED": "1"},
-                start_new_session=True,
-                limit=MAX_LINE_LENGTH,
-            )
+            async with self._starting:
+                process = await asyncio.create_subprocess_exec(
+                    *program.command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    env={**os.environ, "PYTHONUNBUFFERED": "1"},
+                    start_new_session=True,
+                    limit=MAX_LINE_LENGTH,
+                )
         except OSError as error:
             return f"cannot be started ({error})"
         guarding = guard(process.pid, self._grace + KILL_AFTER)
@@ -140,6 +154,15 @@ class Supervisor:
                     self._output.line(program.name, error.partial.rstrip(b"\r\n"))
                 return
             self._output.line(program.name, line.rstrip(b"\r\n"))
+
+
+def _ended_child() -> int | None:
+    """Returns the id of a child process that has ended, without reaping it."""
+    try:
+        ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return None
+    return None if ended is None else ended.si_pid
 
 
 def _kill_group(pid: int) -> None:
