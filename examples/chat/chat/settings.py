@@ -71,7 +71,7 @@ POSTROOM = {
     "LIVE_QUEUES": "teams.live.queues",
     "LIVE_URL": f":{LIVE_PORT}/live/",
     "PROGRAMS": {  # what `manage.py postroom run` starts beside the workers
-        "web": ["python", "manage.py", "runserver", "--noreload", "--skip-checks", CHAT_URL.partition("//")[2]],
+        "web": ["python", "manage.py", "runserver", "--skip-checks", CHAT_URL.partition("//")[2]],
         "mails": (
             f"python -m mail.catcher {shlex.quote(str(MAIL_STORE))} --port {EMAIL_PORT}"
             f" --delay {os.environ.get('CHAT_SMTP_DELAY', '0')}"
