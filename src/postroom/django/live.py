@@ -27,7 +27,7 @@ from postroom.live.grant import MEDIA_TYPE, Grant, Scope, cookie_path, from_anot
 from postroom.live.page import position, queue_names, signing_secret
 from postroom.live.token import COOKIE, LIFETIME
 
-from . import event_progress
+from . import event_progress, scripts
 from .live_logins import SESSION, revoke_on_flush
 
 TOKEN_PATH = "/postroom-live-token"  # noqa: S105 - an address
@@ -44,12 +44,14 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
         return self.process_response(request, response)
 
     def process_request(self, request: HttpRequest) -> HttpResponse | None:
-        """Records the stream's position, and serves the URLs for tokens and for progress."""
+        """Records the stream's position, and serves the URLs for tokens, progress and scripts."""
         request.live_since = time.time()  # type: ignore[attr-defined]
         if request.path_info == TOKEN_PATH:
             return token_response(request)
         if request.path_info == event_progress.PATH:
             return event_progress.answer(request, user_of(request))
+        if request.path_info.startswith(scripts.PATH):
+            return scripts.serve(request, request.path_info.removeprefix(scripts.PATH))
         if settings().live_audiences is not None:
             request.live_position = position()  # type: ignore[attr-defined]
             if hasattr(request, "session"):

@@ -2,6 +2,8 @@
 
 from django.urls import path
 
+from postroom.django import scripts
+
 from . import audit, consumers, dead_pages, event, flows, overview, queues, schedules, search, waiting
 
 app_name = "postroom"
@@ -22,4 +24,5 @@ urlpatterns = [
     path("audit/", audit.changes, name="audit"),
     path("dead/", dead_pages.dead_letters, name="dead"),
     path("dead/<path:queue>/<slug:error>/", dead_pages.error, name="error"),
+    path("scripts/<str:name>", scripts.serve, name="script"),
 ]

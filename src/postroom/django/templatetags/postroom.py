@@ -3,11 +3,11 @@
 from typing import Any
 
 from django import template
-from django.templatetags.static import static
 from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
 from postroom.base.wire.message import id_for_job
+from postroom.django import scripts
 from postroom.django.event_progress import address, shown
 from postroom.django.live import audiences, page_options, user_of
 from postroom.errors import PostroomError
@@ -27,7 +27,7 @@ def live_events(context: dict[str, Any], **scope: object) -> SafeString:
     page = page_options(request, {name: str(value) for name, value in scope.items()})
     if page is None:
         return SafeString("")
-    script = format_html('<script type="module" src="{}"></script>', static("postroom/live.js"))
+    script = format_html('<script type="module" src="{}"></script>', scripts.address("live.js"))
     return SafeString(json_script(page, "postroom-live") + script)
 
 
@@ -44,7 +44,7 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',
         address(declared.name, event_id, user_of(request)),
         shown(declared.name, event_id, EventStatus("ready")),
-        static("postroom/progress.js"),
+        scripts.address("progress.js"),
     )
 
 

@@ -9,9 +9,11 @@ from postroom.base import formatting
 from postroom.base.text.printable import safe
 from postroom.django.dashboard.calls import Call, shown_queue
 from postroom.django.dashboard.words import word
+from postroom.django.scripts import on_this_site
 
 register = template.Library()
 register.filter("count", formatting.count)
+register.filter("on_this_site", on_this_site)
 register.filter("printable", safe)
 register.filter("span", formatting.span)
 register.filter("word", word)

@@ -554,8 +554,13 @@ function sharing(name, accept, change, yielded) {
   };
 }
 
-/** The ids of the stored events that an open connection of this page takes care of. @type {Set<string>} */
-const owned = new Set();
+/**
+ * The ids of the stored events that an open connection of this page takes care of. A page may load this module from two
+ * addresses, so all copies share the set.
+ *
+ * @type {Set<string>}
+ */
+const owned = (/** @type {any} */ (globalThis)[Symbol.for("postroom.owned")] ??= new Set());
 
 /**
  * What this connection has published and is not done yet.
