@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 
+from postroom.base.system.windows import IS_WINDOWS, refuse_windows
 from postroom.errors import SettingsError, did_you_mean
 
 from .base import Broker
@@ -21,7 +22,8 @@ def connect(
     publish_timeout: float = 5.0,
     has_database: bool = False,
 ) -> Broker:
-    """Returns the broker for ``url``, which connects on first use. Raises SettingsError for an invalid URL.
+    """Returns the broker for ``url``, which connects on first use. Raises SettingsError for an invalid URL, and
+    Unsupported on Windows, unless the broker is in memory.
 
     ``secrets`` is the file with the password, and ``management`` the URL of RabbitMQ's management API.
     ``current_url`` is called for newer credentials when PostgreSQL refuses those of ``url``. ``program`` names this
@@ -30,6 +32,8 @@ def connect(
     # Anything else is not quoted, because it may be a password.
     if not (colon and re.fullmatch(r"[\w+.-]+", scheme) and (rest.startswith("//") or scheme.startswith(_PREFIXES))):
         raise SettingsError(_no_url(url, has_database))
+    if scheme != "memory":
+        refuse_windows()
     if scheme == "sqlite":
         from .sqlite.broker import SQLiteBroker
 
@@ -61,7 +65,7 @@ def connect(
 
 def may_join_transactions(url: str) -> bool:
     """Returns whether the broker for ``url`` has ``Broker.transactions``, without importing it."""
-    return url.startswith("postgres")
+    return url.startswith("postgres") and not IS_WINDOWS
 
 
 def _no_url(given: str, has_database: bool) -> str:

@@ -6,7 +6,6 @@ must learn that one of its tasks will not run. So revocations are entries of a s
 
 import asyncio
 import logging
-import os
 import threading
 import time
 from collections import OrderedDict
@@ -20,6 +19,7 @@ from msgspec import Struct
 
 from postroom.base.signals import Drop
 from postroom.base.system.threads import start
+from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.headers import CRASHES
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
@@ -155,7 +155,7 @@ class _Revoked:
 
 
 _known: Final[WeakKeyDictionary[object, _Revoked]] = WeakKeyDictionary()  # by runtime, as each test has its own
-os.register_at_fork(after_in_child=_known.clear)
+register_at_fork(after_in_child=_known.clear)
 
 
 def _revoked() -> _Revoked:

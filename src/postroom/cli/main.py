@@ -14,6 +14,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.base.text.guesses import command_hint, wrong_flag
 from postroom.base.text.printable import json_escaped, safe_record, show
 from postroom.base.url import is_text, masked
@@ -62,6 +63,8 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
     name = words[0].replace("-", "_")
     if name not in VERBS:
         return _complain(f"there is no command {words[0]!r}{command_hint(words[0], VERBS)}", 2)
+    if IS_WINDOWS:
+        return _complain(NEEDS_WSL, 1)
     if name in ("worker", "process_queue") and (wrong := wrong_flag(words, name)):
         return _complain(wrong, 2)
     for word in words:

@@ -21,6 +21,7 @@ from postroom.base.policy.checks import unrelayed
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
+from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.base.wire.decodable import trouble
 from postroom.errors import DeclarationError, SettingsError
 from postroom.extend import Assignment, Source, assignments, find_queue, job_modules, new_broker, settings
@@ -166,7 +167,8 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
     """Reports malformed settings. ``postroom doctor`` checks whether valid ones work."""
     try:
         current = settings()
-        new_broker(current.broker)  # parses the URL, and opens no connection
+        if not IS_WINDOWS:
+            new_broker(current.broker)  # parses the URL, and opens no connection
         if current.live_audiences is not None:
             audiences()
             queues()
@@ -310,6 +312,8 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
     """Reports settings that are not safe in production, for ``manage.py check --deploy``."""
     if check_settings():
         return []  # it reports the error itself
+    if IS_WINDOWS:
+        return [Warning(f"{NEEDS_WSL}.", hint="Run this check where you deploy.", obj="POSTROOM", id="postroom.W018")]
     current = settings()
     broker = new_broker(current.broker)
     risks = [

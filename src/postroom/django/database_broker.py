@@ -16,6 +16,7 @@ from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from postroom.base.databases.connections import ConnectionTarget
+from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.url import in_namespace
 from postroom.errors import BrokerError, SettingsError
 from postroom.extend import Broker, Transactions, current, new_broker, settings
@@ -161,8 +162,9 @@ def alias() -> str | None:
 
 def make_tables(using: str, **kwargs: Any) -> None:
     """Creates the broker's tables after ``migrate``, if ``using`` is the broker's database. In a test database it
-    also empties the queues, because Django sends ``post_migrate`` too when it flushes after a test that commits."""
-    if using != alias():
+    also empties the queues, because Django sends ``post_migrate`` too when it flushes after a test that commits.
+    On Windows it does nothing: the broker creates its tables when it is first used elsewhere."""
+    if using != alias() or IS_WINDOWS:
         return
     broker = new_broker(settings().broker)
     try:

@@ -21,6 +21,7 @@ from django.db.backends.signals import connection_created
 
 from postroom.base.databases.drivers import CHECK_CLIENT
 from postroom.base.system.threads import new_lock, sleep, start
+from postroom.base.system.windows import register_at_fork
 
 MAX_IDLE: Final = 3.0  # less than the five seconds for which DROP DATABASE waits
 MAX_AGE: Final = 60.0  # so that new defaults of a role, and new addresses of a server, take effect
@@ -249,5 +250,5 @@ def _after_fork_in_child() -> None:
             os.close(_idle.pop().reusable.fileno())
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+register_at_fork(after_in_child=_after_fork_in_child)
 atexit.register(close_idle)

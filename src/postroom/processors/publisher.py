@@ -11,7 +11,7 @@ from uuid import uuid4
 
 from postroom import Queue, queue_json_publish
 from postroom.django.toolkit import in_test_environment
-from postroom.errors import WrongPayload
+from postroom.errors import BrokerError, WrongPayload
 
 log = logging.getLogger("postroom")
 
@@ -35,7 +35,8 @@ class BackgroundPublisher(ABC, Generic[T]):
 
     def __init__(self) -> None:
         self.reset()
-        os.register_at_fork(after_in_child=self.reset)  # the parent publishes what it has collected
+        if hasattr(os, "register_at_fork"):  # Windows has no forks
+            os.register_at_fork(after_in_child=self.reset)  # the parent publishes what it has collected
 
     def reset(self) -> None:
         """Discards the unsent payloads, the locks and the thread. Subclasses also discard what they have
@@ -64,7 +65,7 @@ class BackgroundPublisher(ABC, Generic[T]):
 
     def _publish_regularly(self) -> None:
         """Publishes every ``period`` seconds until the main thread ends, and then once more. If that fails, it
-        retries for ``EXIT_RETRY_TIMEOUT`` seconds."""
+        retries for ``EXIT_RETRY_TIMEOUT`` seconds, unless the error is permanent."""
         main = threading.main_thread()
         failing = False
         ended = None
@@ -77,10 +78,12 @@ class BackgroundPublisher(ABC, Generic[T]):
                 time.sleep(EXIT_RETRY_INTERVAL)
             try:
                 self.publish()
-            except Exception:  # the application's publish hooks may raise anything
+            except Exception as error:  # the application's publish hooks may raise anything
                 if not failing:
                     log.warning("%s wait in memory until they can be published", self.what, exc_info=True)
                 failing = True
+                if ended is not None and isinstance(error, BrokerError) and error.permanent:
+                    break
             else:
                 failing = False
         if failing:

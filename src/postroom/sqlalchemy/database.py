@@ -1,7 +1,6 @@
 """``bind``, which makes a database of SQLAlchemy the application's database."""
 
 import asyncio
-import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
@@ -14,6 +13,7 @@ from postroom.alembic import ignore_tables
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
+from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.errors import NAME_THE_URL, DeclarationError, PostroomError, SettingsError
@@ -133,7 +133,7 @@ def _dispose(close: bool) -> None:
         database.binding.dispose(close)
 
 
-os.register_at_fork(after_in_child=partial(_dispose, close=False))
+register_at_fork(after_in_child=partial(_dispose, close=False))
 
 
 class SQLAlchemyDatabase:

@@ -13,7 +13,6 @@ the caller can first release the connection, or move to another thread.
 """
 
 import logging
-import os
 import sys
 import threading
 import weakref
@@ -28,6 +27,7 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
+from postroom.base.system.windows import register_at_fork
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
 from postroom.extend import Transaction, Uncommitted, current, join_transaction
 
@@ -400,4 +400,4 @@ def _at_exit() -> None:
 
 
 process_hooks.publishing_at_exit.insert(0, _at_exit)
-os.register_at_fork(after_in_child=_held.clear)  # they are the parent's
+register_at_fork(after_in_child=_held.clear)  # they are the parent's

@@ -3,6 +3,8 @@
 import unittest
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.system.windows import IS_WINDOWS, refuse_windows
+
 if TYPE_CHECKING:
     from postroom.core.queues.queue import QueueLike
 
@@ -21,6 +23,9 @@ class PostroomMixin:
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:
         """Runs the test with empty in-memory queues in place of the broker. ``setUp`` cannot do that, because tests
         override it."""
+        if IS_WINDOWS:
+            self.setUp = refuse_windows  # an exception here would end the whole run instead of this test
+            return super().run(result)  # type: ignore[misc,no-any-return]
         from .room import open_room
 
         with open_room():

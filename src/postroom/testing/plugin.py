@@ -5,6 +5,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from postroom.base.system.windows import refuse_windows
+
 from . import fault_mode
 
 if TYPE_CHECKING:
@@ -14,6 +16,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def postroom(request: pytest.FixtureRequest) -> "Iterator[Room]":
     """Replaces the broker by empty queues in memory. Has ``published(queue)`` and ``drain()``."""
+    refuse_windows()
     from .room import open_room
 
     # The test's own transaction must begin first, to distinguish it from those of the tested code.

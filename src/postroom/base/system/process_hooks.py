@@ -2,11 +2,12 @@
 Python itself begins with the hook that was registered last, which depends on the order of imports."""
 
 import atexit
-import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
+
+from .windows import register_at_fork
 
 publishing_at_exit: list[Callable[[], None]] = []
 """Functions that may still publish, and wait for the confirmation."""
@@ -28,5 +29,5 @@ def at_exit() -> None:
 
 
 atexit.register(at_exit)
-os.register_at_fork(before=partial(_call, closing_before_fork))
-os.register_at_fork(before=partial(_call, stopping_before_fork))
+register_at_fork(before=partial(_call, closing_before_fork))
+register_at_fork(before=partial(_call, stopping_before_fork))

@@ -22,6 +22,7 @@ from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.policy.verdict import FailedAttempt
 from postroom.base.schedules.schedule_times import Schedule
 from postroom.base.settings import HistoryOptions
+from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.base.wire.event import Progress
@@ -31,11 +32,12 @@ from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.runtime.extension import QueuePolicy
 
-SOFT_LIMIT = signal.SIGURG
+# Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.
+SOFT_LIMIT = 0 if IS_WINDOWS else signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because
 workers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
 
-STACKS = signal.SIGUSR1
+STACKS = 0 if IS_WINDOWS else signal.SIGUSR1
 """The signal that makes an executor write all stacks behind its scoreboard, even from within C. It reads them without
 the GIL, which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no
 answer."""

@@ -1,7 +1,6 @@
 """Reads, locks and empties an outbox, over a connection of its own."""
 
 import errno
-import fcntl
 import hashlib
 import math
 import os
@@ -19,6 +18,7 @@ from postroom.base.databases.connections import ConnectionTarget, set_for_now
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
 from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
+from postroom.base.system.windows import register_at_fork
 from postroom.brokers.mounts import trouble
 from postroom.brokers.sqlite.beside import share
 from postroom.brokers.transactions import Transactions
@@ -310,7 +310,7 @@ class OutboxDatabase:
             except OSError as error:
                 raise OutboxError(f"the lock of the outbox in {database}: {error}") from error
             if database and locked:
-                stack.callback(fcntl.lockf, _open(database), fcntl.LOCK_UN, 1, place)
+                stack.callback(_release, _open(database), place)
             yield locked
 
     def _set_session(self, variables: dict[str, str]) -> None:
@@ -412,6 +412,8 @@ def _open(database: str) -> int:
 
 
 def _take(file: int, place: int, wait: bool) -> bool:
+    import fcntl  # Windows lacks it, and web processes import this module there too
+
     while True:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB), 1, place)
@@ -427,4 +429,10 @@ def _take(file: int, place: int, wait: bool) -> bool:
             return True
 
 
-os.register_at_fork(after_in_child=_threads.clear)  # the threads that held them are not in this process
+def _release(file: int, place: int) -> None:
+    import fcntl
+
+    fcntl.lockf(file, fcntl.LOCK_UN, 1, place)
+
+
+register_at_fork(after_in_child=_threads.clear)  # the threads that held them are not in this process

@@ -3,7 +3,6 @@ the same threads."""
 
 import logging
 import math
-import os
 import threading
 import time
 from collections import deque
@@ -12,6 +11,7 @@ from collections.abc import Callable
 from postroom.base.databases.tables import MissingTables
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
+from postroom.base.system.windows import register_at_fork
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
@@ -279,5 +279,5 @@ def _after_fork_in_parent() -> None:
 
 # Registered at import, because a process may fork right after its first commit, while the thread is starting.
 process_hooks.stopping_before_fork.append(_before_fork)
-os.register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
 process_hooks.publishing_at_exit.append(lambda: of_process.finish(EXIT_TIMEOUT))

@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
+from postroom.base.system.windows import refuse_windows
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.core.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
@@ -28,11 +29,13 @@ class QueueOperation(ABC):
     @staticmethod
     def publication(queue: str, messages: Sequence[Message], delay: float) -> "QueueOperation":
         """Returns the operation that publishes these messages in order."""
+        refuse_windows()  # in a transaction, no broker would refuse it, and no relay would ever publish it
         return _Publication(queue, messages, delay)
 
     @staticmethod
     def cancellation(queue: str, event_id: str, running: bool) -> "QueueOperation":
         """Returns the operation that cancels an event as ``cancel_now`` does."""
+        refuse_windows()
         return _Cancellation(queue, event_id, running)
 
     @abstractmethod

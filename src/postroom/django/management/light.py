@@ -9,10 +9,11 @@ from itertools import chain
 from typing import NoReturn
 
 from django.apps import apps
-from django.core.management import find_commands, load_command_class
+from django.core.management import CommandError, find_commands, load_command_class
 
 from postroom.base.settings import DJANGO
 from postroom.base.system.child_processes import PYTHONPATH_BEFORE, python
+from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.django import manage
 
 
@@ -34,7 +35,9 @@ def become_consumer_early() -> None:
 def become(verb: str, words: Sequence[str]) -> NoReturn:
     """Replaces this process by ``postroom VERB``, with the same environment, module path and flags of the
     interpreter. In the processes that it starts, which run ``manage.py`` again only to set up Django, raises
-    SystemExit instead."""
+    SystemExit instead. Raises CommandError on Windows."""
+    if IS_WINDOWS:
+        raise CommandError(NEEDS_WSL)
     if manage.repeats:
         raise SystemExit
     manage.remember()
