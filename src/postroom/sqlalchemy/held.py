@@ -21,7 +21,6 @@ A session that stays open in a worker or a WebSocket holds its events until it c
 """
 
 import logging
-import os
 import sys
 import threading
 import weakref
@@ -36,6 +35,7 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
+from postroom.base.system.windows import register_at_fork
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
 from postroom.extend import Transaction, Uncommitted, current, join_transaction
 
@@ -408,4 +408,4 @@ def _at_exit() -> None:
 
 
 process_hooks.publishing_at_exit.insert(0, _at_exit)
-os.register_at_fork(after_in_child=_held.clear)  # they are the parent's
+register_at_fork(after_in_child=_held.clear)  # they are the parent's
