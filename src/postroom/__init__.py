@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.job import Job, job
-    from postroom.extensions.output.reader import Chunk
     from postroom.extensions.output.writer import write_output
+    from postroom.extensions.output_reader import Chunk
     from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
     from postroom.operate.events.flows import Flow, list_flows, rewind_flow
     from postroom.operate.health.figures import QueueFigures, queue_figures
@@ -142,7 +142,7 @@ _LATE = {
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
     "extensions.job": ("Job", "job"),
-    "extensions.output.reader": ("Chunk",),
+    "extensions.output_reader": ("Chunk",),
     "extensions.output.writer": ("write_output",),
     "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),
     "operate.health.figures": ("QueueFigures", "queue_figures"),

@@ -20,7 +20,7 @@ def test_two_browsers_see_the_same_guest_book(tmp_path: Path, browser: Browser) 
     web, live = free_ports(2)
     with (tmp_path / "settings.log").open("w") as log:
         settings = tmp_path / "site_" / "settings.py"
-        settings.write_text(settings.read_text().replace("--noreload", f"--noreload {web}"))
+        settings.write_text(settings.read_text().replace("runserver", f"runserver {web}"))
         environment = os.environ | {"POSTROOM_LIVE_URL": f":{live}/live/", "PYTHONPATH": "."}
         command = [sys.executable, "manage.py", "postroom", "run"]
         running = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log)

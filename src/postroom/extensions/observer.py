@@ -9,7 +9,7 @@ from postroom.extend import Queue, acancel_event, cancel_event, joins_at_call, r
 
 if TYPE_CHECKING:
     from .event_status import EventStatus
-    from .output.reader import Output
+    from .output_reader import Output
 
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
@@ -91,7 +91,7 @@ class Observer:
             ResultTimeout: After 30 seconds, if there is no such event or its output has expired.
             PostroomError: The job has no ``keep_results``, or ``after`` is no position.
         """
-        from .output.reader import Output
+        from .output_reader import Output
 
         return Output(self._queue, self._function, event_id, after)
 

@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
+from postroom.base.wire.step_key import StepKey
 from postroom.brokers.connect import connect
 from postroom.extensions.flows.item_rows import ItemRows, is_complete
-from postroom.extensions.flows.step_key import StepKey
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
 

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from postroom import AsyncRun, Run, current_event, flow, job, notify_flow, write_output
 from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
-from postroom.extensions.output import reader, writer
+from postroom.extensions import output_reader
+from postroom.extensions.output import writer
 from tests.extensions.conftest import SAAS
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -198,6 +199,6 @@ def test_many_readers_get_everything_and_a_wrong_id_does_not_wait_for_ever(anywh
         return await asyncio.gather(*(read() for _ in range(10)))
 
     assert asyncio.run(read_together()) == [list(range(2000))] * 10
-    monkeypatch.setattr(reader, "UNKNOWN_TIMEOUT", 0.1)
+    monkeypatch.setattr(output_reader, "UNKNOWN_TIMEOUT", 0.1)
     with pytest.raises(ResultTimeout, match="has no output"):
         list(saas.count.output("unknown"))

@@ -195,7 +195,7 @@ class Configuration:
 
     def awaits_django(self) -> bool:
         """Returns whether a Django project is being imported, whose settings have not been applied yet."""
-        return self._base_dir is None and "postroom.django.apps" in sys.modules
+        return self._base_dir is None and "django.apps" in sys.modules and "DJANGO_SETTINGS_MODULE" in os.environ
 
     def is_overridden(self, name: str) -> bool:
         """Returns whether this setting comes from a flag or the environment."""

@@ -8,8 +8,8 @@ from django.utils.html import format_html
 from postroom.base import formatting
 from postroom.base.text.printable import safe
 from postroom.django.dashboard.calls import Call, shown_queue
-from postroom.operate.events.words import word
 from postroom.django.scripts import on_this_site
+from postroom.operate.events.words import word
 
 register = template.Library()
 register.filter("count", formatting.count)

@@ -16,6 +16,7 @@ from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.states import CancelOutcome
+from postroom.base.wire.step_key import step_key_of
 from postroom.errors import BrokerError, SettingsError
 from postroom.extend import Broker, CancelRequest, Ending, current, send_messages
 from postroom.extend import broker as current_broker
@@ -27,7 +28,6 @@ from .failure import Failure
 from .machine import Cancel
 from .messages import Cancellation, message_for
 from .record import stored_in
-from .step_key import step_key_of
 from .store import FlowStore
 
 log = logging.getLogger("postroom")

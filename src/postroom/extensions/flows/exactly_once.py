@@ -7,6 +7,7 @@ from functools import cache, partial
 from typing import Any
 
 from postroom.base.system.threads import new_lock
+from postroom.base.wire.step_key import StepKey
 from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError
 from postroom.extend import ApplicationDatabase, Bridge, Inbox, current
 from postroom.extensions.results.results import MAX_RETENTION, Results
@@ -15,7 +16,6 @@ from postroom.extensions.results.states import StepState
 from .calling import POLL_INTERVAL, call_in_thread
 from .functions import check, is_async, name_of
 from .history import ONCE
-from .step_key import StepKey
 
 Encoded = tuple[bytes, str]
 """A result as JSON, and its shape."""

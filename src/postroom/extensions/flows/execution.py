@@ -18,6 +18,7 @@ from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
+from postroom.base.wire.step_key import StepKey, reported_name
 from postroom.base.wire.steps import StepFailure
 from postroom.base.wire.values import ANY, ValueType
 from postroom.errors import DeclarationError, PostroomError, StepFailed
@@ -40,7 +41,6 @@ from .record import WAIT, Suspension, Taken, taken_in
 from .running_steps import wait_for_items
 from .signals import check_name
 from .step_call import StepCall
-from .step_key import StepKey, reported_name
 from .steps import Items, call_of_job, job_in, publish
 from .store import PRECISION, timer_id
 

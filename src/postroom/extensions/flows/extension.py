@@ -9,6 +9,7 @@ from postroom.base.system.threads import off_the_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
+from postroom.base.wire.step_key import step_key_in
 from postroom.base.wire.steps import StepReport
 from postroom.extend import (
     Attempt,
@@ -32,7 +33,6 @@ from .failure import Failure, failure_of_burial
 from .lost_result import checkpoint_of
 from .machine import Action, Buried, Dropped, token_of
 from .signals import has_flow
-from .step_key import step_key_in
 from .store import FlowStore
 from .timeline import final_timeline
 

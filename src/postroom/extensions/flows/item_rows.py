@@ -7,11 +7,10 @@ import time
 from typing import Final
 
 from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.wire.step_key import StepKey
 from postroom.extend import ResultsTable
 from postroom.extensions.results.results import ADD_IF, IS_OWN
 from postroom.extensions.results.states import ENDED, StepState
-
-from .step_key import StepKey
 
 ITEMS_PER_READ: Final = 64
 MAX_REMEMBERED_STEPS: Final = 10_000

@@ -18,6 +18,7 @@ from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.step_key import StepKey, reported_name, step_key_in
 from postroom.base.wire.steps import StepReport
 from postroom.base.wire.values import StoredValue
 from postroom.errors import BrokerError
@@ -32,7 +33,6 @@ from .history import INSERTED_SPACING, ONCE, History
 from .lost_result import checkpoint_of
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
 from .record import BEGUN, NOTIFIED, TOMBSTONE, UPCOMING, Begun, Record, Stored, Suspension, stored_in
-from .step_key import StepKey, reported_name, step_key_in
 from .store import FlowStore
 from .timeline import LoadedRows, final_timeline, notable_failures
 

@@ -11,13 +11,13 @@ import msgspec
 
 from postroom.base.policy.report import MAX_RUNNING, WorkerReport
 from postroom.base.signals import Retry
+from postroom.base.wire.step_key import ID_PREFIX
 from postroom.extend import Broker, MissingQueue
 from postroom.extensions.results.results import Results, Row
 from postroom.extensions.results.states import StepState
 
 from .failure import Abandoned
 from .fingerprint import details_in
-from .step_key import ID_PREFIX
 from .store import FlowStore
 
 ANSWER_TIMEOUT: Final = 2.0

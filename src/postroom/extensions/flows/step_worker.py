@@ -16,6 +16,7 @@ from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.step_key import reported_name, step_key_in
 from postroom.base.wire.steps import StepFailure, StepReport
 from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, DeclarationError
@@ -30,7 +31,6 @@ from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
 from .functions import function_at, is_async, location_of, result_type, typed
 from .item_rows import ItemRows
 from .messages import Call, JobCall
-from .step_key import reported_name, step_key_in
 from .store import FlowStore
 
 Prepared = tuple[Callable[..., Any], "partial[Any]"]

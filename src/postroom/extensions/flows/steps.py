@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import WrongReply
+from postroom.base.wire.step_key import StepKey, item_id
 from postroom.base.wire.values import ANY, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extend import Attempt, Queue, SweepAction, broker, find_assignment, new_message, send_messages
@@ -31,7 +32,6 @@ from .functions import as_json, location_of, name_of, reference, result_type, re
 from .messages import Call, JobCall
 from .signals import has_flow
 from .step_call import StepCall
-from .step_key import StepKey, item_id
 from .timeline import MAX_PARTS
 
 MAX_ITEMS: Final = 100_000

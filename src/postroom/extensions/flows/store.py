@@ -20,6 +20,7 @@ from postroom import extend
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
+from postroom.base.wire.step_key import StepKey, item_id
 from postroom.extend import Broker
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Results, Row, fenced, results_of
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying
@@ -31,7 +32,6 @@ from .item_rows import ItemRows, is_complete
 from .machine import Action, Delivered, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
 from .record import NOTIFIED, SUSPENDED, TOMBSTONE, Record, Stored, stored_in
-from .step_key import StepKey, item_id
 
 T = TypeVar("T")
 

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from postroom.base.formatting import clipped
 from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.step_key import UNNAMED, reported_name
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.extend import current
 from postroom.extensions.results.results import Items, Results, Row
@@ -19,7 +20,6 @@ from postroom.extensions.results.states import StepState
 from .failure import Failure
 from .fingerprint import details_in, source_in
 from .record import NOTIFIED, Record, taken_in
-from .step_key import UNNAMED, reported_name
 from .store import PRECISION
 
 MAX_STEPS: Final = 500

@@ -18,9 +18,9 @@ from postroom.base.system.threads import ServiceThread, new_lock, sleep
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
 from postroom.base.wire.reply import WrongReply, encoded
+from postroom.base.wire.step_key import step_key_in
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
-from postroom.extensions.flows.step_key import step_key_in
 from postroom.extensions.results.outcomes import retention
 from postroom.extensions.results.results import fenced, results
 from postroom.extensions.results.retrying import retry_while_unavailable

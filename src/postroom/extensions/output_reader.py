@@ -15,8 +15,8 @@ from postroom.extend import Queue, current
 from postroom.extensions.result_wait import ResultWait
 from postroom.extensions.results.results import results
 
-from .rows import PAGE_SIZE, Batch, OutputRows
-from .writer import TRUNCATED
+from .output.rows import PAGE_SIZE, Batch, OutputRows
+from .output.writer import TRUNCATED
 
 POLL_SHARE: Final = 0.1
 """A reader sleeps for this share of the time since its last chunk, within the following bounds in seconds."""
