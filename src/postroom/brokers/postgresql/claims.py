@@ -278,10 +278,14 @@ SELECT queue FROM unnest($1::text[]) queue
 WHERE (SELECT true FROM postroom.events WHERE lane > queue || '#!' AND lane < queue || '$' LIMIT 1)
 """
 
-# $1 session, $2 the names under which it subscribes
+# Returns only what has changed, so that an idle poll does not grow with the number of queues.
+# $1 session, $2 the names under which it subscribes, $3 its ranks there so far, $4 the numbers of sessions so far
 RANKS: Final = """
-SELECT queue, count(*) FILTER (WHERE session < $1), count(*) FROM postroom.subscriptions WHERE queue = ANY ($2)
-GROUP BY queue
+SELECT queue, rank, size FROM unnest($2::text[], $3::int[], $4::int[]) known (queue, old_rank, old_size), LATERAL (
+    SELECT count(*) FILTER (WHERE session < $1) AS rank, count(*) AS size FROM postroom.subscriptions
+    WHERE queue = known.queue
+) present
+WHERE size > 0 AND (rank, size) <> (old_rank, old_size)
 """
 
 QUESTIONS: Final = """

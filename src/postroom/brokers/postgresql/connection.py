@@ -52,11 +52,14 @@ _SETTINGS: Final = {
 }
 
 _VALUES: Final = ", ".join(f"('{name}', '{value}')" for name, value in _SETTINGS.items())
+# Behind a pooler this begins each transaction, so it returns no rows: some hosts charge for each byte that they send.
 _SET: Final = f"""
-SELECT set_config(name, value, $1) FROM (VALUES {_VALUES}) AS wanted (name, value)
-WHERE current_setting(name, true) IS NOT NULL
-UNION ALL
-SELECT set_config('synchronous_commit', 'on', $1) WHERE current_setting('synchronous_commit') = 'off'
+SELECT FROM (
+    SELECT set_config(name, value, $1) FROM (VALUES {_VALUES}) AS wanted (name, value)
+    WHERE current_setting(name, true) IS NOT NULL
+    UNION ALL
+    SELECT set_config('synchronous_commit', 'on', $1) WHERE current_setting('synchronous_commit') = 'off'
+) applied (value) HAVING count(value) < 0
 """  # noqa: S608
 
 _BEGIN: Final = ("BEGIN ISOLATION LEVEL READ COMMITTED", ()), (_SET, (True,))

@@ -38,13 +38,14 @@ SELECT EXISTS (SELECT {IS_REGISTERED.format("$2")}), {NOW}, version, CASE WHEN v
 FROM (SELECT) one LEFT JOIN {_newest(_NO_KEY, "*")} head ON true
 """  # noqa: S608
 
-# $1 queues
+# $1 queues, $2 the versions that the session has seen, or 0, $3 the subscribers that it has seen, with commas
 CHANGES: Final = f"""
-SELECT name, {_newest(_NO_KEY, "version", "name")}, {_subscribers("name")},
-       EXISTS (SELECT FROM postroom.subscriptions WHERE queue = name)
-FROM unnest($1::text[]) name
+SELECT name FROM unnest($1::text[], $2::bigint[], $3::text[]) seen (name, seen_version, seen_subscribers)
+WHERE coalesce({_newest(_NO_KEY, "version", "name")}, 0) <> seen_version
+   OR ARRAY(SELECT unnest({_subscribers("name")}) ORDER BY 1) <> string_to_array(seen_subscribers, ',')::bigint[]
+   OR (SELECT true FROM postroom.subscriptions WHERE queue = name LIMIT 1)
 """  # noqa: S608
-"""Tells a poll whether other sessions have changed the lines of these queues, or have come or gone."""
+"""Tells a poll in which of these queues other sessions have changed the lines, or have come or gone."""
 
 # $2 session
 RESERVE: Final = f"""

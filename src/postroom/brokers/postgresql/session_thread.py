@@ -9,7 +9,7 @@ import random
 import time
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import psycopg
 
@@ -400,13 +400,16 @@ class PostgreSQLThread(SessionThread):
         empty = {lane.name: lane for each in subscribed.values() for lane in each.lanes.values() if lane.empty}
         plain = [each.queue for each in subscribed.values() if not each.has_shards]
         with_lines = [queue for queue in subscribed if queue in self.keyed]
+        names = [each.name for each in subscribed.values()]
+        known_ranks = [each.rank for each in subscribed.values()]
+        known_sessions = [each.sessions for each in subscribed.values()]
         with connection.round_trip() as trip:
             standing = trip.execute(claims.STANDING, (self._id, self._overdue, self._promoted_until))
             paused = trip.execute(claims.PAUSED)
             ready = trip.execute(claims.READY, (list(empty) if self._snapshot else [], self._snapshot))
             keyed = trip.execute(claims.KEYED, (plain,))
-            changes = trip.execute(line_statements.CHANGES, (with_lines,)) if with_lines else None
-            ranks = trip.execute(claims.RANKS, (self._id, [each.name for each in subscribed.values()]))
+            changes = trip.execute(line_statements.CHANGES, self._seen(with_lines)) if with_lines else None
+            ranks = trip.execute(claims.RANKS, (self._id, names, known_ranks, known_sessions))
             questions = trip.execute(claims.QUESTIONS, (self._id,))
             trip.commit()
         ((registered, snapshot, next_due),) = standing.fetchall()
@@ -434,17 +437,25 @@ class PostgreSQLThread(SessionThread):
                 self._post(self._session.paused, subscription.queue, subscription.paused)
             if not was_open and subscription.queue in self.keyed:
                 self.keyed[subscription.queue].look()
-        self._look_at_changed_lines([] if changes is None else changes.fetchall())
+        changed = set() if changes is None else {queue for (queue,) in changes.fetchall()}
+        self._look_at_changed_lines(with_lines, changed)
         for question in questions.fetchall():
             self._ask(*question)
 
-    def _look_at_changed_lines(self, rows: list[tuple[Any, ...]]) -> None:
-        """Asks for a round in each queue that has new events, or whose row of ``CHANGES`` shows a change."""
-        for queue, version, subscribers, has_foreign in rows:
+    def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str]]:
+        """Returns the parameters of ``CHANGES`` for these queues."""
+        seen = [self.keyed[queue].seen or (None, frozenset()) for queue in queues]
+        versions = [version or 0 for version, _ in seen]
+        subscribers = [",".join(map(str, sorted(sessions))) for _, sessions in seen]
+        return queues, versions, subscribers
+
+    def _look_at_changed_lines(self, queues: list[str], changed: set[str]) -> None:
+        """Asks for a round in each of these queues that has new events, or whose lines have ``changed``."""
+        for queue in queues:
             keyed = self.keyed[queue]
             if not all(lane.empty for lane in self._subscriptions[queue].lanes.values()):
                 keyed.arrived()
-            if has_foreign or keyed.seen != (version, frozenset(subscribers)):
+            if queue in changed or keyed.seen is None:
                 keyed.look()
 
     def _ask(

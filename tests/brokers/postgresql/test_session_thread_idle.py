@@ -1,0 +1,63 @@
+"""What an idle consumer makes the server send, for which some hosts charge."""
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from postroom.brokers.connect import connect
+from postroom.brokers.postgresql import session_thread
+from testbed.pgbouncer import PgBouncer
+from testbed.proxy import Proxy
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import PostgreSQL
+
+pytestmark = [pytest.mark.postgres, pytest.mark.medium]
+
+
+@pytest.fixture
+def polls(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Records for each poll in how many seconds the next is due, because a busy machine scatters the actual times."""
+    intervals: list[float] = []
+    poll = session_thread.PostgreSQLThread._poll
+
+    def recording(self, connection):
+        began = time.monotonic()
+        poll(self, connection)
+        intervals.append(self._poll_at - began)
+
+    monkeypatch.setattr(session_thread.PostgreSQLThread, "_poll", recording)
+    return intervals
+
+
+@pytest.fixture
+def proxy(bouncer: PgBouncer) -> Iterator[Proxy]:
+    with closing(Proxy(bouncer.port)) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def pooled(site: PostgreSQL, bouncer: PgBouncer, proxy: Proxy) -> Iterator[Consumer]:
+    url = proxy.through(bouncer.address(site.database, site.database))
+    with closing(Consumer(connect(url))) as consumer:
+        yield consumer
+
+
+def test_a_poll_does_not_grow_with_the_queues(
+    polls: list[float], pooled: Consumer, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.1)
+    for number in range(15):
+        pooled.subscribe(f"plain-{number}", 1)
+        pooled.subscribe_ordered(f"ordered-{number}", 1)
+
+    def bytes_for_each_poll() -> float:
+        received = bytearray()
+        proxy.down.tap, before = received.extend, len(polls)
+        eventually(lambda: len(polls) >= before + 10)
+        return len(received) / (len(polls) - before)
+
+    eventually(lambda: len(polls) > 10)
+    eventually(lambda: bytes_for_each_poll() < 1200, bytes_for_each_poll)
