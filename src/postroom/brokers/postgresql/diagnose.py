@@ -18,6 +18,7 @@ from postroom.errors import PostroomError
 from . import faults, open_transactions, sequences, sweep
 from .connection import Connection, Server
 from .link import Link
+from .notifications import can_listen
 from .schema import GENERATION, OLDEST, VERSION
 
 PROBE_TIMEOUT: Final = 10.0
@@ -119,9 +120,10 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
             "raise max_connections, or let publishers connect through PgBouncer",
         ),
         (
-            not connection.direct,
-            "a pooler stands in between: consumers are not told of new events, and look for them ten times a second",
-            "name the server itself in the URL of consumers",
+            not can_listen(connection),
+            "a pooler stands in between and passes no notifications on: an idle consumer finds a new event up to a"
+            " second later",
+            "if that is too slow and your host offers a direct connection or session mode, give consumers that URL",
         ),
     )
     yield from (Finding.warning("server", what, remedy) for found, what, remedy in risks if found)

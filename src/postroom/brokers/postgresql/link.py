@@ -11,7 +11,7 @@ import psycopg
 
 from postroom.base.system.threads import new_lock
 
-from . import epoch, schema
+from . import epoch, notifications, schema
 from .connection import Connection, Server
 
 
@@ -76,13 +76,17 @@ class Link:
 class Listening(Link):
     """A link that receives notifications with LISTEN. Only one thread may use it."""
 
+    can_listen = True
+    """False once a trial has shown that no notifications arrive, as behind a pooler in transaction mode."""
     listening = False
-    """Whether notifications arrive. They never do behind a pooler."""
+    """Whether notifications arrive now."""
 
     def _prepare(self, connection: Connection) -> None:
         super()._prepare(connection)
         self.listening = False
-        self.set_listening(connection, connection.direct)
+        if self.can_listen:
+            self.can_listen = notifications.can_listen(connection)
+        self.set_listening(connection, self.can_listen)
 
     def set_listening(self, connection: Connection, listening: bool) -> None:
         if listening != self.listening:

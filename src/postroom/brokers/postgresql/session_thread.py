@@ -111,7 +111,7 @@ class PostgreSQLThread(SessionThread):
             self._turn(connection)
         if self._poll_at:  # a new subscription learns first whether its keys are held back
             self._run_rounds(connection, time.monotonic())
-        if connection.direct:
+        if self._link.can_listen:
             self._listen_or_poll(connection, time.monotonic())
 
     def _run_rounds(self, connection: Connection, until: float) -> None:

@@ -23,7 +23,7 @@ from .link import Listening
 POLL_INTERVAL: Final = 0.5
 """Seconds between polls, which find the entries that other programs insert without a notification."""
 POOLED_POLL_INTERVAL: Final = 0.2
-"""The poll interval behind a pooler, which does not forward notifications."""
+"""The poll interval behind a pooler that does not forward notifications."""
 SILENCE_TIMEOUT: Final = 3.0
 """Seconds without an answer, after which the connection counts as lost."""
 
@@ -77,7 +77,7 @@ class Streams(Watch[Listening, PendingRead]):
                 now = time.monotonic()
                 if connection is not self._connection or now >= self._poll_at:
                     self._connection = connection
-                    self._poll_at = now + (POLL_INTERVAL if connection.direct else POOLED_POLL_INTERVAL)
+                    self._poll_at = now + (POLL_INTERVAL if self._channel.listening else POOLED_POLL_INTERVAL)
                     heard = [read.stream for read in self._reads]
                 for read in self._reads:
                     if read.new or read.stream in heard:
