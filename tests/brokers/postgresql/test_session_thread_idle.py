@@ -6,13 +6,14 @@ from contextlib import closing
 
 import pytest
 
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import session_thread
 from testbed.pgbouncer import PgBouncer
 from testbed.proxy import Proxy
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import PostgreSQL
+from tests.brokers.conformance.site import PostgreSQL, messages
 
 pytestmark = [pytest.mark.postgres, pytest.mark.medium]
 
@@ -61,3 +62,29 @@ def test_a_poll_does_not_grow_with_the_queues(
 
     eventually(lambda: len(polls) > 10)
     eventually(lambda: bytes_for_each_poll() < 1200, bytes_for_each_poll)
+
+
+def test_behind_a_pooler_polls_are_frequent_only_while_busy(
+    polls: list[float], pooled: Consumer, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_thread, "POLL_SHARE", 0.5)
+    pooled.subscribe(queue, 10)
+    eventually(lambda: polls and polls[-1] > 0.8, lambda: polls)
+    broker.publish(queue, messages(1), 0, 30)
+    held = pooled.next(queue, 1)
+    polls.clear()
+    eventually(lambda: len(polls) >= 20)
+    assert sorted(polls)[-3] < 0.2
+    pooled.ack(held)
+    eventually(lambda: polls[-1] > 0.8, lambda: polls)
+
+
+def test_an_idle_consumer_behind_a_pooler_gets_time_to_answer(
+    polls: list[float], pooled: Consumer, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_thread, "POLL_SHARE", 1000.0)
+    pooled.subscribe(queue, 10)
+    eventually(lambda: polls and polls[-1] > 0.8, lambda: polls)
+    answers: list[object] = []
+    broker.ask([queue], 0.4, lambda _, answer: bool(answers.append(answer)))
+    assert answers == [[]]

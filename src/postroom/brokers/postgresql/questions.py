@@ -12,7 +12,11 @@ from .link import Link
 from .schema import NOW
 
 MAX_POLL_INTERVAL: Final = 0.05
+POOLER_ALLOWANCE: Final = 1.0
+"""Extra seconds for an answer from behind a pooler, where an idle session may find the question only at its next
+poll."""
 
+_ANY_POOLED: Final = "SELECT FROM postroom.sessions WHERE id = ANY ($1::bigint[]) AND NOT direct LIMIT 1"
 # $1 sessions, $2 seconds, $3 the asker's address, $4 to $6 the question's fields
 _ASK: Final = f"""
 INSERT INTO postroom.questions (session, expires, asker, queue, event, how)
@@ -28,16 +32,19 @@ DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
 
 def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
     """Sends the question to these sessions, and passes their answers to ``take``. Polls until ``take`` returns true,
-    all have answered, or ``seconds`` have passed, and then deletes the questions that are left."""
+    all have answered, or ``seconds`` have passed (see ``POOLER_ALLOWANCE``), and then deletes the questions that are
+    left."""
     asker = secrets.token_hex(8)
-    until = time.monotonic() + seconds
+    began = time.monotonic()
     words = (None, None, None) if isinstance(question, list) else (question.queue, question.event, question.how)
     left, pause = len(sessions), 0.002
     with link.use() as connection:
+        if connection.execute(_ANY_POOLED, (sessions,)):
+            seconds += POOLER_ALLOWANCE
         connection.execute(_ASK, (sessions, seconds, asker, *words))
         connection.notify("")
     try:
-        while left > 0 and time.monotonic() < until:
+        while left > 0 and time.monotonic() < began + seconds:
             time.sleep(pause)
             pause = min(MAX_POLL_INTERVAL, pause * 1.5)
             with link.use() as connection:

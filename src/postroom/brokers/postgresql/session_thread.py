@@ -41,7 +41,10 @@ log = logging.getLogger("postroom.postgresql")
 
 POLL_INTERVAL: Final = 1.0
 FAST_POLL_INTERVAL: Final = 0.1
-"""The poll interval without notifications: behind a pooler, and during a flood (see ``flood``)."""
+"""The poll interval without notifications: during a flood (see ``flood``), and while busy behind a pooler."""
+POLL_SHARE: Final = 0.1
+"""Behind a pooler, the poll interval is this share of the time for which the session has held no event, within the
+two limits above."""
 PASS_ON_INTERVAL: Final = 0.05
 """The minimum seconds between two notifications that pass events on to other sessions."""
 RESUME_INTERVAL: Final = 1.0
@@ -86,6 +89,7 @@ class PostgreSQLThread(SessionThread):
         self._subscriptions: dict[str, Subscription] = {}
         self._in_hand: dict[int, Claim] = {}
         self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
+        self._busy_at = time.monotonic()  # when the session last held an event
         self._due_at = math.inf
         self._overdue = math.inf
         self._promoted_until = 0.0  # by the server's clock; for the poll that follows a promotion
@@ -113,6 +117,9 @@ class PostgreSQLThread(SessionThread):
             self._run_rounds(connection, time.monotonic())
         if self._link.can_listen:
             self._listen_or_poll(connection, time.monotonic())
+        elif self._in_hand:
+            self._busy_at = time.monotonic()
+            self._poll_at = min(self._poll_at, self._next_poll(self._busy_at))
 
     def _run_rounds(self, connection: Connection, until: float) -> None:
         """Runs a round for each queue with lines whose round is due by the monotonic time ``until``."""
@@ -320,10 +327,7 @@ class PostgreSQLThread(SessionThread):
 
     def _poll(self, connection: Connection) -> None:
         now = time.monotonic()
-        if self._link.listening:
-            self._poll_at = now + POLL_INTERVAL
-        else:
-            self._poll_at = now + FAST_POLL_INTERVAL - (now + self._phase) % FAST_POLL_INTERVAL
+        self._poll_at = self._next_poll(now)
         self._overdue = OVERDUE
         if now >= self._all_at:
             self._overdue = math.inf
@@ -347,6 +351,14 @@ class PostgreSQLThread(SessionThread):
             self._expire_at = now + delete_expired(connection)
         if now >= self._sweep.due:
             self._sweep_lanes(connection)
+
+    def _next_poll(self, now: float) -> float:
+        """Returns when the first poll after ``now`` is due."""
+        if self._link.listening:
+            return now + POLL_INTERVAL
+        idle = 0.0 if self._link.can_listen else now - self._busy_at
+        interval = max(FAST_POLL_INTERVAL, min(idle * POLL_SHARE, POLL_INTERVAL))
+        return now + interval - (now + self._phase) % FAST_POLL_INTERVAL
 
     def _adopt(self, connection: Connection) -> None:
         """Takes over the claims of this consumer's previous sessions, and redelivers their events."""
