@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from postroom.errors import NotPublished, PublishUnknown
 from testbed.proxy import Proxy, Way
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
 
 pytestmark = pytest.mark.rabbitmq
 numbers = itertools.count()
@@ -365,10 +367,26 @@ def test_queues_beyond_the_channels_take_turns(
     others = confirming()  # those of other tests on this node
     for _ in range(3):
         together(6, publish_to_every_sixth)
-    for name in names:  # those of the crowd, which may have been more, are closed when another one is opened
-        broker.publish(name, [message()], 0, 30)
     eventually(lambda: confirming() <= others + 3)
-    assert [broker.purge(name) for name in names] == [4] * 12
+    assert [broker.purge(name) for name in names] == [3] * 12
+
+
+@pytest.mark.medium
+def test_channels_do_not_grow_with_the_queues(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
+    """This holds for a publisher, and for the copies that a consumer publishes."""
+
+    def confirming() -> int:
+        return rabbit_node.evaluate("rabbit_channel:info_all([confirm])").count("true")
+
+    others = confirming()
+    names = [f"{queue}-{number}" for number in range(12)]
+    for name in names:
+        broker.publish(name, [message()], 0, 30)
+    eventually(lambda: confirming() <= others + 8)
+    with closing(Consumer(broker)) as consumer:
+        for name in names:
+            assert consumer.bury(consumer.take(name, 1)[0], {})
+        eventually(lambda: confirming() <= others + 2 * 8)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from . import delays, messages, topology
 from .amqp.connection import Channel, ChannelClosed, Connection
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import backoffs, log
-from .sender import BLOCKED
+from .sender import BLOCKED, channel_limit
 
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot be rejected returns to its adopted queue
 MAX_NACKS: Final = 3  # nacks in a row after which a queue counts as full; a leader change causes some too
@@ -33,7 +33,8 @@ class Republisher:
         self._warn_once = warn_once
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
-        self._channels: dict[str, ConfirmChannel] = {}  # by queue; each of these queues is declared
+        self._channels: dict[str, ConfirmChannel] = {}  # by queue
+        self._declared: set[str] = set()
         self._replies: Channel | None = None
         self._rungs = 0  # the number of delay queues that are declared
         self._refusals: dict[str, int] = {}  # in a row, by the queue that a copy enters first
@@ -107,6 +108,7 @@ class Republisher:
         except BrokerError:
             # The retry uses a new channel (see Sender._refused), and declares anything that was deleted.
             self._rungs = 0
+            self._declared.discard(queue)
             if self._channels.get(queue) is confirms:
                 del self._channels[queue]
             if confirms.idle and confirms.channel.open:
@@ -118,18 +120,26 @@ class Republisher:
             connection = await self._connected()
             if connection.blocked:
                 self._warn_once(f"retries and dead letters wait for RabbitMQ: {BLOCKED}")
-            confirms = self._channels.get(queue)
-            if confirms is None or not confirms.channel.open:
+            if queue not in self._declared:
                 await topology.declare_exchanges(connection)
                 await topology.declare_queue(connection, queue)
-                idle = [each for each, confirms in self._channels.items() if confirms.idle]
-                if idle and len(self._channels) >= connection.max_channels // 2:
-                    await self._channels.pop(idle[0]).close()
+                self._declared.add(queue)
+            confirms = self._channels.get(queue)
+            if confirms is None or not confirms.channel.open:
+                await self._make_room(connection)
                 confirms = self._channels[queue] = await ConfirmChannel.on(connection)
             if rungs > self._rungs:
                 await delays.declare_ladder(connection, rungs)
                 self._rungs = rungs
             return confirms
+
+    async def _make_room(self, connection: Connection) -> None:
+        """Closes idle channels, oldest first, until another one is within the limit."""
+        while len(self._channels) >= channel_limit(connection):
+            idle = next((queue for queue, confirms in self._channels.items() if confirms.idle), None)
+            if idle is None:
+                return
+            await self._channels.pop(idle).close()
 
     async def connection(self) -> Connection:
         """Returns the connection, for the session's other publishes. Raises BrokerError."""
@@ -139,6 +149,7 @@ class Republisher:
     async def _connected(self) -> Connection:
         if self._connection is None or not self._connection.alive:
             self._channels.clear()
+            self._declared.clear()
             self._rungs = 0
             self._connection = await self._connect()
         return self._connection

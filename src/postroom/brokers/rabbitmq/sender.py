@@ -1,4 +1,4 @@
-"""The sending side of publishing: one connection for all threads of the process, with a channel for each queue.
+"""The sending side of publishing: one connection for all threads of the process, with a channel for each busy queue.
 
 The publishers' service thread writes directly to the socket, without waking the event loop. The loop connects,
 declares missing queues, and receives the publisher confirms.
@@ -37,14 +37,19 @@ MIN_BACKOFF: Final = 0.25
 MAX_BACKOFF_WHILE_WAITING: Final = 2.0
 ELECTION_DELAY: Final = 0.5  # seconds in which a queue gets another leader
 CLOSE_TIMEOUT: Final = 0.7
-# A channel costs the broker memory, and a connection has 2,047. Beyond this limit, idle channels are closed.
-MAX_CHANNELS: Final = 1000
-RESERVED_CHANNELS: Final = 47  # channels that are left to declarations
+# Hosts limit the channels of a node or an account, some to 500 in all. Beyond this limit, idle channels are closed.
+MAX_CHANNELS: Final = 8
+TRIM_INTERVAL: Final = 1.0  # seconds between attempts to close surplus channels that were busy
 
 CLOSED: Final = "the connection was closed by this program"
 BLOCKED: Final = "it is low on memory or disk and has stopped all publishers"
 
 UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
+
+
+def channel_limit(connection: Connection) -> int:
+    """Returns how many idle channels a publisher keeps. Half of the connection's channels are left to declarations."""
+    return min(MAX_CHANNELS, max(1, connection.max_channels // 2))
 
 
 class Item(Outgoing, eq=False, kw_only=True):
@@ -122,7 +127,8 @@ class Sender:
         self._connection: Connection | None = None
         self._queues: dict[str, _Queue] = {}
         self._ready: deque[_Queue] = deque()  # queues with messages to send, served round-robin
-        self._opening = 0  # channels that are being opened
+        self._preparing: set[_Queue] = set()  # queues that are being declared, or whose channel is being opened
+        self._will_trim = False  # a call of ``_trim`` is scheduled
         self._rungs = 0  # the number of delay queues that are declared
         self._closed = False
         # Running totals, whose difference is in flight. Only the loop changes the settled totals.
@@ -342,12 +348,12 @@ class Sender:
         with self._lock:
             calls = [part.call for part in queue.waiting]
         if connection is not None and calls:
-            self._opening += 1
+            self._preparing.add(queue)
             try:
                 await self._open(queue, connection, calls)
             except BrokerError as error:
                 why = str(error)
-            self._opening -= 1
+            self._preparing.remove(queue)
         if why and connection is self._connection and connection is not None and connection.alive:
             self._fail([queue], why)
         with self._lock:
@@ -370,6 +376,7 @@ class Sender:
         rungs = max((call.rungs for call in calls if call.delayed), default=0)
         if rungs > self._rungs:
             await delays.declare_ladder(connection, rungs)
+        channel = queue.channel  # it may have been closed meanwhile to make room
         if channel is None or not channel.open:
             self._make_room(connection)
             channel = await self._new_channel(connection)
@@ -384,16 +391,24 @@ class Sender:
         return channel.idle
 
     def _make_room(self, connection: Connection) -> None:
-        """Closes some of the idle channels, if there are too many."""
-        max_open = min(MAX_CHANNELS, connection.max_channels - min(RESERVED_CHANNELS, connection.max_channels // 2))
+        """Closes some of the idle channels, if there are too many. Tries again later if too few are idle."""
         with self._lock:
             opened = [(queue, queue.channel) for queue in self._queues.values() if queue.channel is not None]
-            surplus = len(opened) + self._opening - max_open
+            surplus = len(opened) + len(self._preparing) - channel_limit(connection)
             if surplus > 0:
                 idle = [(queue, channel) for queue, channel in opened if self._is_idle(channel)]
                 for queue, channel in random.sample(idle, min(surplus, len(idle))):
                     self._background.start(channel.close())
                     queue.channel = None
+                if surplus > len(idle) and not self._will_trim:
+                    self._will_trim = True
+                    self._loop.call_later(TRIM_INTERVAL, self._trim)
+
+    def _trim(self) -> None:
+        self._will_trim = False
+        connection = self._connection
+        if connection is not None and not self._closed:
+            self._make_room(connection)
 
     # Settling
 
