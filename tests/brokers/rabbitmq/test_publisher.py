@@ -417,3 +417,37 @@ def test_threads_write_by_tls_as_well(rabbit_node: RabbitNode, queue: str, tmp_p
     assert whole(broker, queue, sent + more)
     broker.close()
     tls.close()
+
+
+@pytest.fixture
+def newcomer(rabbit_node: RabbitNode, proxy: Proxy, queue: str) -> Iterator[RabbitMQBroker]:
+    """Connected through the proxy to a virtual host that has no delay queues yet."""
+    with closing(RabbitMQBroker(proxy.through(rabbit_node.add_vhost(queue)), None)) as broker:
+        broker.publish(queue, [message()], 0, 30)
+        yield broker
+    rabbit_node.delete_vhost(queue)
+
+
+@pytest.mark.medium
+def test_creating_queues_may_take_longer_than_the_timeout(newcomer: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
+    proxy.down.latency = 0.04  # The 17 delay queues take more than 100 round trips.
+    began = time.monotonic()
+    newcomer.publish(queue, [message()], 86_400, 3)
+    assert time.monotonic() - began > 3
+
+
+@pytest.mark.medium
+def test_the_timeout_holds_if_the_broker_falls_silent_while_it_creates_queues(
+    newcomer: RabbitMQBroker, proxy: Proxy, queue: str
+) -> None:
+    silent_since = []
+
+    def hold_at_the_third_rung(data: bytes) -> None:
+        if b"postroom.delay.02" in data and b"x-message-ttl" in data:
+            silent_since.append(time.monotonic())
+            proxy.hold()
+
+    proxy.up.tap = hold_at_the_third_rung
+    with pytest.raises(NotPublished, match="within 3 seconds"):
+        newcomer.publish(queue, [message()], 86_400, 3)
+    assert time.monotonic() - silent_since[0] < 4

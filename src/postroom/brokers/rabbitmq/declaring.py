@@ -12,6 +12,7 @@ from postroom.base.wire.message import new_id
 from postroom.errors import BrokerError
 
 from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
+from .amqp.frames import ignore
 
 PRECONDITION_FAILED: Final = 406
 WRITE_DELAY: Final = 2.0  # seconds within which RabbitMQ writes a declaration to disk by itself
@@ -94,13 +95,17 @@ async def declare_all(
     """
     try:
         new = declarations[-1].kind == "queue" and not await declarations[-1].exists(connection)
+        on_progress = connection.on_progress if new else ignore
         async with await connection.channel() as channel:
             for declaration in declarations:
                 await declaration.declare(channel)
+                on_progress()
             for declaration in reversed(declarations):
                 await declaration.bind(channel)
+                on_progress()
             if new:
                 await flush(channel)
+                on_progress()
         return True
     except NotPermitted as error:
         for declaration in needed or declarations:

@@ -94,6 +94,7 @@ async def declare_ladder(connection: Connection, rungs: int = RUNGS) -> None:
     existing = rungs
     while existing and not await probably_exists(queue(rung(existing - 1), {}), connection):
         existing -= 1
+        connection.on_progress()
     if existing < rungs:
         await _check_room(connection, rungs, rungs - existing)
     if not existing:
@@ -134,6 +135,7 @@ async def room(connection: Connection, wanted: int) -> int:
             async with await connection.channel() as channel:
                 for _ in range(wanted):
                     names.append((await channel.call("queue_declare", queue="", exclusive=True)).queue)
+                    connection.on_progress()
     except ChannelClosed as error:
         if not is_queue_limit(error):
             raise
@@ -143,6 +145,7 @@ async def room(connection: Connection, wanted: int) -> int:
             async with await connection.channel() as channel:
                 for name in names:
                     await channel.call("queue_delete", queue=name)
+                    connection.on_progress()
     return wanted
 
 

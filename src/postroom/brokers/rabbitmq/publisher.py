@@ -34,7 +34,8 @@ class Publisher:
         NotPublished or PublishUnknown.
 
         ``timeout`` applies to each window of messages. The next window is sent while the previous one awaits
-        confirms, and none is sent once a failure is known."""
+        confirms, and none is sent once a failure is known. While RabbitMQ creates new queues for the messages, it
+        applies to each step of that."""
         unpublished: list[Unpublished] = []
         in_flight: deque[Call] = deque()
         try:
@@ -44,7 +45,7 @@ class Publisher:
                     unpublished += [(message.id, UNSENT, "") for message in window]
                     continue
                 try:
-                    call = _call(queue, window, delay, time.monotonic() + timeout)
+                    call = _call(queue, window, delay, timeout)
                 except (ValueError, Unsupported) as error:
                     unpublished += [(message.id, FAILED, str(error)) for message in window]
                     continue
@@ -69,7 +70,7 @@ class Publisher:
     def _unpublished(self, call: Call, timeout: float) -> list[Unpublished]:
         """Waits until the call is settled, or gives it up at its deadline. Returns the messages that are not
         confirmed. ``timeout`` is only quoted in their reasons."""
-        if not call.settled.wait(call.deadline - time.monotonic()):
+        if not _wait(call):
             if not call.why and call.sender is not None and call.sender.blocked:
                 call.why = BLOCKED
             self._give_up(call)
@@ -107,7 +108,7 @@ class Publisher:
             self._io = None
 
 
-def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) -> Call:
+def _call(queue: str, window: Sequence[Message], delay: float, timeout: float) -> Call:
     """Returns a call with the messages encoded and routed: to their shard, their urgent queue or the delay queues.
     Raises ValueError or Unsupported if AMQP or the delay queues cannot carry one."""
     largest = max(len(message.body) for message in window)
@@ -115,7 +116,7 @@ def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) 
         raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MAX_BODY_BYTES:,} at most")
     with_headers = [message.headers for message in window if message.headers]
     keys = any(KEY in headers or LIMIT_KEY in headers for headers in with_headers)
-    call = Call(queue, delay > 0, keys, deadline, len(window), gate())
+    call = Call(queue, delay > 0, keys, timeout, time.monotonic() + timeout, len(window), gate())
     exchange, key = delays.route(queue, delay) if delay > 0 else (topology.EXCHANGE, queue)
     encode = messages.encode
     due = {messages.DUE: time.time() + delay} if delay > 0 else None
@@ -135,6 +136,14 @@ def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) 
                 if delay > 0:
                     _, item.key = delays.route(item.key, delay)
     return call
+
+
+def _wait(call: Call) -> bool:
+    """Returns whether the call is settled by its deadline, which the sender may postpone meanwhile."""
+    while not call.settled.wait(call.deadline - time.monotonic()):
+        if time.monotonic() >= call.deadline:
+            return False
+    return True
 
 
 def _error(queue: str, count: int, unpublished: Sequence[Unpublished]) -> PublishError:

@@ -70,7 +70,8 @@ class Call(Struct, eq=False):
     queue: str
     delayed: bool
     keys: bool  # some messages have keys, and go to shards
-    deadline: float
+    timeout: float
+    deadline: float  # ``Sender._postpone`` may move it
     left: int  # the number of unsettled items
     settled: Gate  # opens when all items are settled
     items: list[Item] = []
@@ -298,6 +299,7 @@ class Sender:
             connection.abort("the connection could not be prepared")
             raise
         connection.on_unblocked = self.write
+        connection.on_progress = self._postpone
         with self._lock:
             self._connection = connection
             self._write()
@@ -383,6 +385,15 @@ class Sender:
         if connection is self._connection:
             queue.channel, queue.declared = channel, True
             self._rungs = max(self._rungs, rungs)
+
+    def _postpone(self) -> None:
+        """Starts the timeout again for the calls that wait for declarations, because RabbitMQ has just answered a
+        step of creating a queue. A first publish may need dozens of new queues, which take long on a slow disk."""
+        now = time.monotonic()
+        with self._lock:
+            for queue in self._preparing:
+                for part in queue.waiting:
+                    part.call.deadline = now + part.call.timeout
 
     async def _new_channel(self, connection: Connection) -> ConfirmChannel:
         return await ConfirmChannel.on(connection, self._lock, self.settled)

@@ -46,6 +46,7 @@ class Connection:
         self.blocked = False
         self.closing = False
         self.on_unblocked: Callable[[], None] = ignore
+        self.on_progress: Callable[[], None] = ignore  # called after each step of creating a new queue
         self.version = ""  # of the broker
         self.names = Names()
         self.adopted: dict[str, str | None] = {}  # the forms of queues, shared by all connections of a ``Broker``
