@@ -24,8 +24,10 @@ from .extension import Extension
 from .extensions import Extensions
 from .registry import Registry
 
-IMPORT_TIMEOUT: Final = 5.0
-"""Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter."""
+IMPORT_TIMEOUT: Final = 60.0
+"""Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter. It is far more
+than a slow machine needs, because it only has to end a deadlock: a signal handler may publish while the thread that
+it has interrupted holds the lock of one of these modules."""
 
 CHILD_OF_A_TEST: Final = (
     "a child process of a test cannot publish, because the test's queues exist only in the memory of the test's own "
