@@ -18,7 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.rabbitmq import probes, topology
+from postroom.brokers.rabbitmq import delays, expiry, probes, topology
 from postroom.errors import BrokerError, NotPublished
 from postroom.operate.health.problems import ProblemFinder
 from testbed.rabbit import RabbitNode
@@ -424,3 +424,53 @@ def test_the_documented_policy_for_long_jobs_covers_a_queue_with_its_shards_and_
     covered = {row["name"] for row in rows if row["policy"] == "long-jobs"}
     urgent = [topology.urgent(topology.target("mails", each)) for each in kinds]
     assert covered == {prefix + name for name in ("mails", *topology.shards("mails"), *urgent)}
+
+
+@pytest.mark.slow
+def test_a_consumer_keeps_the_queues_without_consumers_from_expiring(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The renewals deliver events more often than the delivery limit allows, which must not delete dead letters."""
+    letters = host.bury(3)
+    host.publish(queue="idle")
+    host.publish(queue="abandoned")
+    host.publish(delay=1)
+    host.consume(1)
+    monkeypatch.setattr(expiry, "MAX_INTERVAL", 0.5)
+    with closing(Consumer(host.broker)) as consumer:
+        consumer.subscribe("mails", 1)
+        consumer.take("idle", 1)
+        host.restrict({"expires": 6000, "delivery-limit": 1})
+        eventually(lambda: "abandoned.dead" not in host.names(), host.names)
+        time.sleep(3)
+        assert {"mails.dead", "idle.dead", delays.rung(0), delays.UNROUTABLE} <= host.names()
+        host.restrict({"delivery-limit": 1})
+        monkeypatch.setattr(expiry, "MAX_INTERVAL", 1e9)
+        assert host.letters() == letters
+
+
+@pytest.mark.slow
+def test_a_delayed_event_outlasts_expires_and_arrives_unchanged(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiry, "MAX_INTERVAL", 0.5)
+    with closing(Consumer(host.broker)) as consumer:
+        consumer.subscribe("mails", 1)
+        began = time.monotonic()
+        sent = host.publish(delay=9)
+        host.restrict({"expires": 5000})
+        (delivery,) = consumer.next("mails", 1)
+    assert time.monotonic() - began >= 9
+    assert ([delivery.message.id], delivery.returns) == (sent, 0)
+
+
+@pytest.mark.slow
+def test_expired_delay_queues_are_reported_without_the_management_api(host: Host) -> None:
+    host.publish(delay=60)
+    assert host.broker.hazards() == []
+    host.restrict({"expires": 500}, "^postroom.delay.03")
+    eventually(lambda: delays.rung(3) not in host.names(), host.names)
+    (problem,) = host.broker.hazards()
+    assert problem.state is CheckState.HARMFUL_POLICY
+    assert "the delay queue postroom.delay.03 was deleted" in problem.what
+    host.restrict({"expires": 500}, "^nothing")
+    host.broker.declare("mails")
+    assert host.broker.hazards() == []

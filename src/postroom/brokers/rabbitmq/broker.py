@@ -34,6 +34,7 @@ from . import (
     ready_events,
     streams,
     topology,
+    unroutable,
 )
 from .amqp.connection import Connection
 from .connecting import CannotConnect, NodeCheck, connect
@@ -95,10 +96,7 @@ class RabbitMQBroker(Broker):
         )
         self._requests = Requests(lambda: self._connect("requests"))
         self._control = ControlThread(self._connect)
-        self._reader = CarefulReader(
-            self._control.connection,
-            lambda name: self._ask_management(lambda management: management.has_delivery_limit(name)),
-        )
+        self._reader = CarefulReader(self._control.connection, self._has_delivery_limit)
         self._declared: set[str] = set()
         """The names whose declarations have been verified."""
         self._adopted: dict[str, str | None] = {}
@@ -125,7 +123,8 @@ class RabbitMQBroker(Broker):
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
         from .session import RabbitMQSession  # late, because publishers do not need it
 
-        return RabbitMQSession(loop, listener, name, self._connect)
+        reader = CarefulReader(partial(unroutable.temporary, self._connect), self._has_delivery_limit)
+        return RabbitMQSession(loop, listener, name, self._connect, reader)
 
     def newest(self, stream: str) -> Entry:
         return self._request(streams.newest, stream, check_node=streams.has_replica(stream))
@@ -278,6 +277,9 @@ class RabbitMQBroker(Broker):
         self._publisher.close()
         self._requests.close()
         self._control.close()
+
+    def _has_delivery_limit(self, name: str) -> bool | None:
+        return self._ask_management(lambda management: management.has_delivery_limit(name))
 
     def _ask_management(self, ask: "Callable[[Management], T]") -> T | None:
         """Returns the result of calling ``ask`` with the management API, or None if the API is not configured or

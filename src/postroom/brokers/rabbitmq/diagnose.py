@@ -17,7 +17,7 @@ from postroom.base.url import is_loopback
 from postroom.brokers.finding import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
 
-from . import address, adopted, delays, policies, probes, topology
+from . import address, adopted, delays, expiry, policies, probes, topology
 from .amqp.connection import Connection
 from .browse import Browser
 from .connecting import CannotConnect, reach
@@ -168,15 +168,21 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
 
 
 async def hazards(connection: Connection, unchecked: list[str]) -> list[Problem]:
-    """Returns the first problem that AMQP reveals, in a list: an alarm, the limit max-queues, or blocked delay
-    queues. A probe that fails is a problem too. If RabbitMQ only refuses it, as it always does for a restricted
-    account, a sentence is appended to ``unchecked`` instead."""
+    """Returns the first problem that AMQP reveals, in a list: an alarm, the limit max-queues, or deleted or
+    blocked delay queues. A probe that fails is a problem too. If RabbitMQ only refuses it, as it always does for a
+    restricted account, a sentence is appended to ``unchecked`` instead."""
     if await _has_alarm(connection):
         return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
     try:
         if not await delays.room(connection, 1):
             what = f"the virtual host has reached its limit max-queues: {policies.LIMITS['max-queues']}"
             return [policies.hazard("max-queues", what)]
+        if deleted := await expiry.deleted_rung(connection):
+            what = (
+                f"the delay queue {deleted} was deleted, with any delayed events and retries in it; usually a policy"
+                " sets expires. Once that is changed, postroom declare makes the queue again"
+            )
+            return [policies.hazard("expires on delay queues", what)]
         if blocked := await probes.blocked(connection):
             what = (
                 f"delayed events and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"

@@ -21,13 +21,14 @@ from postroom.brokers.questions import Cancel, Cancelling
 from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener, Session
 from postroom.errors import BrokerError, SettingsError
 
-from . import messages, notices, topology, unroutable
+from . import expiry, messages, notices, topology, unroutable
 from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitted
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
 from .dropped_letters import DroppedLetters
 from .republish import Republisher
+from .rotation import CarefulReader
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, Share
 from .starts import StartNotes
 from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, Subscription, Tag, in_hand_limit
@@ -42,11 +43,14 @@ COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count shou
 class RabbitMQSession(Session):
     """Implements ``brokers.session.Session``. Retries, dead letters and replies go through a ``Republisher``."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str, connect: Connect) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str, connect: Connect, reader: CarefulReader
+    ) -> None:
         self._loop = loop
         self.listener = listener
         self.name = name
         self._connect = connect
+        self._reader = reader
         self._republisher = Republisher(lambda: connect(f"{name} retries"), self._warn_once)
         # After a bug in one of these tasks the session may stop receiving, so the consumer ends the process.
         self._background = BackgroundTasks(loop)
@@ -83,12 +87,16 @@ class RabbitMQSession(Session):
                 await asyncio.sleep(next(backoff))
         self._background.start(self._stay_connected())
         self._background.start(self._poll_pauses())
+        self._background.start(expiry.keep_renewing(self._connect, self._reader, self._queues))
         self._background.start(unroutable.free(self._connection, self._connect))
         self._background.start(
             unroutable.recover(self._connect, lambda: self._connection, lambda: self._subscriptions)
         )
         for subscription in self._subscriptions.values():
             self.realign(subscription, fresh=True)
+
+    def _queues(self) -> set[str]:
+        return {subscription.events_of for subscription in self._subscriptions.values()}
 
     async def _prepared(self) -> Connection:
         """Connects, declares the exchanges, subscribes to notices, and loads the ids of cancelled events."""

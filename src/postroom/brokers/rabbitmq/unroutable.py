@@ -59,7 +59,7 @@ async def recover(
                 if waiting and (waiting, mine) != done:
                     async with await connect("unroutable events") as other:
                         await visit_unroutable(
-                            other, CarefulReader(partial(_temporary, connect)), partial(_requeue_own, mine)
+                            other, CarefulReader(partial(temporary, connect)), partial(_requeue_own, mine)
                         )
                     done = await delays.count_unroutable(connection), mine
         except FAILURES as error:
@@ -156,6 +156,7 @@ async def _free(connection: Connection) -> None:
 
 
 @asynccontextmanager
-async def _temporary(connect: Connect) -> AsyncIterator[Connection]:
+async def temporary(connect: Connect) -> AsyncIterator[Connection]:
+    """Yields a new connection, and closes it afterwards."""
     async with await connect("control") as connection:
         yield connection

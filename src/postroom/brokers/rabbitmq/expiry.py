@@ -1,0 +1,96 @@
+"""Keeps a policy with ``expires`` from deleting the queues that have no consumer: delay queues and dead letters.
+
+RabbitMQ counts only consuming as a use of a quorum queue. Publishing does not count, and neither does declaring it
+again (rabbitmq-server#5894). AMQP shows no policies, so every consumer subscribes to these queues now and then. That
+delivers their events, so it must be rare, and it cannot outrun a policy of minutes or hours. The checks report what
+such a policy has done: see ``deleted_rung``.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final
+
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.errors import BrokerError, SettingsError
+
+from . import delays, topology
+from .amqp.connection import Connection, NotPermitted
+from .browse import Browser, Seen
+from .connecting import Connect, log
+from .declaring import probably_exists, queue
+from .rotation import CarefulReader
+
+MAX_INTERVAL: Final = 86_400.0
+"""The most seconds between two renewals by one consumer. The time is random, so that consumers take turns, and so
+that those which never run for a whole day renew too."""
+
+
+async def keep_renewing(connect: Connect, reader: CarefulReader, queues: Callable[[], Collection[str]]) -> None:
+    """Periodically renews the shared queues, and the dead-letter queues of ``queues``. Runs until cancelled."""
+    while True:
+        await asyncio.sleep(random.uniform(0, MAX_INTERVAL))
+        try:
+            async with await connect("renewal") as connection:
+                await _renew(connection, reader, queues())
+        except (BrokerError, SettingsError, ValueError) as error:
+            log.warning("queues were not renewed, which matters only under a policy with expires: %s", error)
+
+
+async def _renew(connection: Connection, reader: CarefulReader, queues: Collection[str]) -> None:
+    """Renews each queue that exists and that this account may read. Raises BrokerError."""
+    for level in range(delays.RUNGS):
+        with suppress(NotPermitted):
+            await _renew_rung(connection, delays.rung(level))
+    exchanges = {topology.dead(name): topology.EXCHANGE for name in queues}
+    exchanges[delays.UNROUTABLE] = delays.UNROUTABLE
+    for name, exchange in exchanges.items():
+        with suppress(NotPermitted):
+            await _renew_carefully(connection, reader, name, exchange)
+
+
+async def _renew_rung(connection: Connection, name: str) -> None:
+    """Renews a delay queue, unless somebody is reading it. Its first event is returned, which is harmless: see
+    ``due_times``."""
+    counts = await connection.counts(name)
+    if counts is not None and not counts[1]:
+        await _subscribe_briefly(connection, name)
+
+
+async def _renew_carefully(connection: Connection, reader: CarefulReader, name: str, exchange: str) -> None:
+    """Renews a queue in which a returned event could be deleted (see ``rotation``), unless somebody is reading it or
+    it cannot be read safely."""
+    counts = await connection.counts(name)
+    if counts is None or counts[1]:
+        return
+    if not counts[0]:
+        await _subscribe_briefly(connection, name)
+    elif await reader.risk(name, exchange) is None:
+        await reader.visit(connection, name, exchange, _keep_the_rest)
+
+
+async def _subscribe_briefly(connection: Connection, name: str) -> None:
+    browser = await Browser.on(connection, name, 1)
+    await browser.stop()
+    await browser.channel.close()
+
+
+async def _keep_the_rest(page: list[Seen]) -> list[SweepAction]:
+    return []
+
+
+async def deleted_rung(connection: Connection) -> str | None:
+    """Returns the name of the lowest delay queue that has been deleted, or None. Exchanges do not expire,
+    and a rung's exchange is declared after all lower queues, so it proves that they have existed. Raises
+    BrokerError."""
+    for level in range(delays.RUNGS - 1):
+        rung = queue(delays.rung(level), {})
+        if await probably_exists(rung, connection):
+            continue
+        with suppress(NotPermitted):
+            has_existed = await connection.find("exchange", delays.rung(level + 1)) is not None
+            if has_existed and not await rung.exists(connection):  # another process may have just declared both
+                return rung.name
+        break
+    return None
