@@ -197,3 +197,23 @@ def test_it_is_not_deaf_that_has_its_hands_full_or_is_paused(rabbit_stage: Stage
     rabbit_stage.until(lambda: len(rabbit_stage.ns()) == 7)
     assert ANEW not in rabbit_stage.log()
     assert [rabbit_stage.stop(each) for each in consumers] == [0, 0]
+
+
+def test_an_idle_queue_is_asked_about_less_often_and_is_still_watched(
+    simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests: list[str] = []
+
+    async def owed(session: SimulatedSession, queue: str) -> int:
+        requests.append(queue)
+        return simulated.broker.figures(queue).ready
+
+    monkeypatch.setattr(SimulatedSession, "wake", lambda session: None)  # so it never delivers
+    monkeypatch.setattr(SimulatedSession, "owed", owed)
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(105)
+    assert len(requests) == 4
+    simulated.publish("plain", {"n": 1})
+    time.sleep(80)
+    assert ANEW in simulated.log()
+    assert consumer.wait(60) == 1

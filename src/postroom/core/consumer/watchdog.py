@@ -15,6 +15,7 @@ log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 10.0  # seconds
 MAX_CHECKS: Final = 6  # checks in a row that find undelivered events, before the watchdog acts
+IDLE_SKIPS: Final = 2  # checks that skip a queue after it was found empty, which keeps an idle consumer cheap
 ANSWER_TIMEOUT: Final = 10.0  # seconds without an answer, after which the broker counts as unavailable
 OVERDUE: Final = 30.0  # seconds without a check, after which the watchdog itself counts as stuck
 
@@ -32,6 +33,7 @@ class Watchdog:
         self._queues = deliveries.queues
         self._give_up = give_up
         self._checks: dict[str, int] = {}  # by queue: checks in a row that found undelivered events
+        self._skips: dict[str, int] = {}  # by queue: how many of the next checks skip it
         self._waiting: set[str] = set()  # queues that had undelivered events at the last check
         self._checked = time.monotonic()
 
@@ -63,6 +65,10 @@ class Watchdog:
 
     async def _check(self, queue: QueueState) -> None:
         name = queue.name
+        skips = self._skips.pop(name, 0)
+        if skips and not queue.arrived:
+            self._skips[name] = skips - 1
+            return
         owed = await self._owed(queue)
         checks = self._checks.get(name, 0)
         if queue.arrived or not owed:
@@ -72,6 +78,7 @@ class Watchdog:
             self._checks[name] = 0
             return
         if not owed:
+            self._skips[name] = IDLE_SKIPS
             # We shall know whether a new subscription has helped when events wait again.
             self._checks[name] = MAX_CHECKS if checks >= MAX_CHECKS else 0
             return
