@@ -8,8 +8,8 @@ such a policy has done: see ``deleted_rung``.
 
 import asyncio
 import random
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from postroom.brokers.interface.dead_letters import SweepAction
@@ -41,13 +41,25 @@ async def keep_renewing(connect: Connect, reader: CarefulReader, queues: Callabl
 async def _renew(connection: Connection, reader: CarefulReader, queues: Collection[str]) -> None:
     """Renews each queue that exists and that this account may read. Raises BrokerError."""
     for level in range(delays.RUNGS):
-        with suppress(NotPermitted):
+        with _going_on(connection, delays.rung(level)):
             await _renew_rung(connection, delays.rung(level))
     exchanges = {topology.dead(name): topology.EXCHANGE for name in queues}
     exchanges[delays.UNROUTABLE] = delays.UNROUTABLE
     for name, exchange in exchanges.items():
-        with suppress(NotPermitted):
+        with _going_on(connection, name):
             await _renew_carefully(connection, reader, name, exchange)
+
+
+@contextmanager
+def _going_on(connection: Connection, name: str) -> Iterator[None]:
+    """Keeps the failure of one queue from stopping the renewal of the others."""
+    try:
+        with suppress(NotPermitted):
+            yield
+    except BrokerError as error:
+        if not connection.alive:
+            raise
+        log.warning("%r was not renewed, which matters only under a policy with expires: %s", name, error)
 
 
 async def _renew_rung(connection: Connection, name: str) -> None:
