@@ -48,7 +48,7 @@ UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
 
 
 def channel_limit(connection: Connection) -> int:
-    """Returns how many idle channels a publisher keeps. Half of the connection's channels are left to declarations."""
+    """Returns how many idle channels a publisher keeps. It leaves half of ``channel_max`` to declarations."""
     return min(MAX_CHANNELS, max(1, connection.max_channels // 2))
 
 
