@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from postroom.errors import NotPublished, PublishUnknown
 from testbed.proxy import Proxy, Way
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
 
 pytestmark = pytest.mark.rabbitmq
 numbers = itertools.count()
@@ -365,10 +367,26 @@ def test_queues_beyond_the_channels_take_turns(
     others = confirming()  # those of other tests on this node
     for _ in range(3):
         together(6, publish_to_every_sixth)
-    for name in names:  # those of the crowd, which may have been more, are closed when another one is opened
-        broker.publish(name, [message()], 0, 30)
     eventually(lambda: confirming() <= others + 3)
-    assert [broker.purge(name) for name in names] == [4] * 12
+    assert [broker.purge(name) for name in names] == [3] * 12
+
+
+@pytest.mark.medium
+def test_channels_do_not_grow_with_the_queues(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
+    """This holds for a publisher, and for the copies that a consumer publishes."""
+
+    def confirming() -> int:
+        return rabbit_node.evaluate("rabbit_channel:info_all([confirm])").count("true")
+
+    others = confirming()
+    names = [f"{queue}-{number}" for number in range(12)]
+    for name in names:
+        broker.publish(name, [message()], 0, 30)
+    eventually(lambda: confirming() <= others + 8)
+    with closing(Consumer(broker)) as consumer:
+        for name in names:
+            assert consumer.bury(consumer.take(name, 1)[0], {})
+        eventually(lambda: confirming() <= others + 2 * 8)
 
 
 @pytest.mark.slow
@@ -399,3 +417,37 @@ def test_threads_write_by_tls_as_well(rabbit_node: RabbitNode, queue: str, tmp_p
     assert whole(broker, queue, sent + more)
     broker.close()
     tls.close()
+
+
+@pytest.fixture
+def newcomer(rabbit_node: RabbitNode, proxy: Proxy, queue: str) -> Iterator[RabbitMQBroker]:
+    """Connected through the proxy to a virtual host that has no delay queues yet."""
+    with closing(RabbitMQBroker(proxy.through(rabbit_node.add_vhost(queue)), None)) as broker:
+        broker.publish(queue, [message()], 0, 30)
+        yield broker
+    rabbit_node.delete_vhost(queue)
+
+
+@pytest.mark.medium
+def test_creating_queues_may_take_longer_than_the_timeout(newcomer: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
+    proxy.down.latency = 0.04  # The 17 delay queues take more than 100 round trips.
+    began = time.monotonic()
+    newcomer.publish(queue, [message()], 86_400, 3)
+    assert time.monotonic() - began > 3
+
+
+@pytest.mark.medium
+def test_the_timeout_holds_if_the_broker_falls_silent_while_it_creates_queues(
+    newcomer: RabbitMQBroker, proxy: Proxy, queue: str
+) -> None:
+    silent_since = []
+
+    def hold_at_the_third_rung(data: bytes) -> None:
+        if b"postroom.delay.02" in data and b"x-message-ttl" in data:
+            silent_since.append(time.monotonic())
+            proxy.hold()
+
+    proxy.up.tap = hold_at_the_third_rung
+    with pytest.raises(NotPublished, match="within 3 seconds"):
+        newcomer.publish(queue, [message()], 86_400, 3)
+    assert time.monotonic() - silent_since[0] < 4

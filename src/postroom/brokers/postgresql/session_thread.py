@@ -9,7 +9,7 @@ import random
 import time
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import psycopg
 
@@ -41,7 +41,10 @@ log = logging.getLogger("postroom.postgresql")
 
 POLL_INTERVAL: Final = 1.0
 FAST_POLL_INTERVAL: Final = 0.1
-"""The poll interval without notifications: behind a pooler, and during a flood (see ``flood``)."""
+"""The poll interval without notifications: during a flood (see ``flood``), and while busy behind a pooler."""
+POLL_SHARE: Final = 0.1
+"""Behind a pooler, the poll interval is this share of the time for which the session has held no event, within the
+two limits above."""
 PASS_ON_INTERVAL: Final = 0.05
 """The minimum seconds between two notifications that pass events on to other sessions."""
 RESUME_INTERVAL: Final = 1.0
@@ -86,6 +89,7 @@ class PostgreSQLThread(SessionThread):
         self._subscriptions: dict[str, Subscription] = {}
         self._in_hand: dict[int, Claim] = {}
         self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
+        self._busy_at = time.monotonic()  # when the session last held an event
         self._due_at = math.inf
         self._overdue = math.inf
         self._promoted_until = 0.0  # by the server's clock; for the poll that follows a promotion
@@ -111,8 +115,11 @@ class PostgreSQLThread(SessionThread):
             self._turn(connection)
         if self._poll_at:  # a new subscription learns first whether its keys are held back
             self._run_rounds(connection, time.monotonic())
-        if connection.direct:
+        if self._link.can_listen:
             self._listen_or_poll(connection, time.monotonic())
+        elif self._in_hand:
+            self._busy_at = time.monotonic()
+            self._poll_at = min(self._poll_at, self._next_poll(self._busy_at))
 
     def _run_rounds(self, connection: Connection, until: float) -> None:
         """Runs a round for each queue with lines whose round is due by the monotonic time ``until``."""
@@ -320,10 +327,7 @@ class PostgreSQLThread(SessionThread):
 
     def _poll(self, connection: Connection) -> None:
         now = time.monotonic()
-        if self._link.listening:
-            self._poll_at = now + POLL_INTERVAL
-        else:
-            self._poll_at = now + FAST_POLL_INTERVAL - (now + self._phase) % FAST_POLL_INTERVAL
+        self._poll_at = self._next_poll(now)
         self._overdue = OVERDUE
         if now >= self._all_at:
             self._overdue = math.inf
@@ -347,6 +351,14 @@ class PostgreSQLThread(SessionThread):
             self._expire_at = now + delete_expired(connection)
         if now >= self._sweep.due:
             self._sweep_lanes(connection)
+
+    def _next_poll(self, now: float) -> float:
+        """Returns when the first poll after ``now`` is due."""
+        if self._link.listening:
+            return now + POLL_INTERVAL
+        idle = 0.0 if self._link.can_listen else now - self._busy_at
+        interval = max(FAST_POLL_INTERVAL, min(idle * POLL_SHARE, POLL_INTERVAL))
+        return now + interval - (now + self._phase) % FAST_POLL_INTERVAL
 
     def _adopt(self, connection: Connection) -> None:
         """Takes over the claims of this consumer's previous sessions, and redelivers their events."""
@@ -400,13 +412,16 @@ class PostgreSQLThread(SessionThread):
         empty = {lane.name: lane for each in subscribed.values() for lane in each.lanes.values() if lane.empty}
         plain = [each.queue for each in subscribed.values() if not each.has_shards]
         with_lines = [queue for queue in subscribed if queue in self.keyed]
+        names = [each.name for each in subscribed.values()]
+        known_ranks = [each.rank for each in subscribed.values()]
+        known_sessions = [each.sessions for each in subscribed.values()]
         with connection.round_trip() as trip:
             standing = trip.execute(claims.STANDING, (self._id, self._overdue, self._promoted_until))
             paused = trip.execute(claims.PAUSED)
             ready = trip.execute(claims.READY, (list(empty) if self._snapshot else [], self._snapshot))
             keyed = trip.execute(claims.KEYED, (plain,))
-            changes = trip.execute(line_statements.CHANGES, (with_lines,)) if with_lines else None
-            ranks = trip.execute(claims.RANKS, (self._id, [each.name for each in subscribed.values()]))
+            changes = trip.execute(line_statements.CHANGES, self._seen(with_lines)) if with_lines else None
+            ranks = trip.execute(claims.RANKS, (self._id, names, known_ranks, known_sessions))
             questions = trip.execute(claims.QUESTIONS, (self._id,))
             trip.commit()
         ((registered, snapshot, next_due),) = standing.fetchall()
@@ -434,17 +449,25 @@ class PostgreSQLThread(SessionThread):
                 self._post(self._session.paused, subscription.queue, subscription.paused)
             if not was_open and subscription.queue in self.keyed:
                 self.keyed[subscription.queue].look()
-        self._look_at_changed_lines([] if changes is None else changes.fetchall())
+        changed = set() if changes is None else {queue for (queue,) in changes.fetchall()}
+        self._look_at_changed_lines(with_lines, changed)
         for question in questions.fetchall():
             self._ask(*question)
 
-    def _look_at_changed_lines(self, rows: list[tuple[Any, ...]]) -> None:
-        """Asks for a round in each queue that has new events, or whose row of ``CHANGES`` shows a change."""
-        for queue, version, subscribers, has_foreign in rows:
+    def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str]]:
+        """Returns the parameters of ``CHANGES`` for these queues."""
+        seen = [self.keyed[queue].seen or (None, frozenset()) for queue in queues]
+        versions = [version or 0 for version, _ in seen]
+        subscribers = [",".join(map(str, sorted(sessions))) for _, sessions in seen]
+        return queues, versions, subscribers
+
+    def _look_at_changed_lines(self, queues: list[str], changed: set[str]) -> None:
+        """Asks for a round in each of these queues that has new events, or whose lines have ``changed``."""
+        for queue in queues:
             keyed = self.keyed[queue]
             if not all(lane.empty for lane in self._subscriptions[queue].lanes.values()):
                 keyed.arrived()
-            if has_foreign or keyed.seen != (version, frozenset(subscribers)):
+            if queue in changed or keyed.seen is None:
                 keyed.look()
 
     def _ask(
