@@ -25,6 +25,7 @@ NOT_DRAWN = {
     "max_bytes": "publishers refuse a larger payload, so no consumer would get one",
     "version": "simulated processes share their modules, so all have the same version",
     "upgrade": "as for version",
+    "debounce_max": "each drawn debounce has its default, which takes the same path",
     "using": "the simulation has one database",
     "burst": "it is only a threshold of the checks",
     "steady": "as for burst",
@@ -43,9 +44,9 @@ NOT_DRAWN = {
 """The options that no plan draws, each with the reason."""
 
 EXCLUSIVE = [
-    *(("order_by", other) for other in ("limit", "rate", "limit_by", "unique_by")),
-    ("unique_by", "limit_by"),
-    ("unique_by", "once"),
+    *(("order_by", other) for other in ("unique_by", "keep", "debounce", "priorities")),
+    ("fair_by", "limit_by"),
+    *((option, "once") for option in ("unique_by", "keep", "debounce")),
 ]
 """The pairs of options that Postroom refuses."""
 

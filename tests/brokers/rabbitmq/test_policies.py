@@ -225,6 +225,9 @@ def refuses_new_queues(host: Host) -> None:
 
 
 def refuses_connections(host: Host) -> None:
+    host.broker.close()  # Connections for commands stay open for a while.
+    host.monitor.close()
+    host.publish(queue="other")
     host.restrict({"max-connections": 10})
     with ExitStack() as others:
         for _ in range(7):  # beside the publisher's

@@ -26,24 +26,23 @@ def test_a_limited_queue_uses_all_its_slots(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("queue", "put_off", "minutes"), [("calls", 0, 98), ("calls_by_customer", 98, 49)])
-def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_off: int, minutes: int) -> None:
+@pytest.mark.parametrize(("queue", "keys", "minutes"), [("calls", 1, 99), ("calls_by_customer", 2, 49)])
+def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: int, minutes: int) -> None:
     for customer in "01":
-        stage.publish(queue, *range(50), headers={h.LIMIT_KEY: customer if put_off else ""})
+        stage.publish(queue, *range(50), headers={h.LIMIT_KEY: customer if keys > 1 else ""})
     stage.consumer("--queue", queue, app="tests.apps.limited")
 
-    def settled() -> bool:  # one event of each customer has run, or one of all, and the next is in hand
+    def settled() -> bool:  # One event of each key has run.
         figures = stage.broker.figures(queue)
-        return (figures.ready, figures.delayed) == (98 - put_off, put_off) and bool(stage.ns())
+        return (figures.ready, figures.in_hand, len(stage.ns())) == (100 - keys, 0, keys)
 
     stage.until(settled)
     found = list_queues(stage.broker, [queue], [])
     (state,) = found.queues
-    assert state.put_off == put_off
     assert state.clear == minutes * 60
     (problem,) = ProblemFinder(stage.broker).of_queues(found)
     assert problem.state is CheckState.BACKLOG_BURST
-    assert f"98 events waiting need about {minutes * 60:,} s to clear" in problem.what
+    assert f"{100 - keys} events waiting need about {minutes * 60:,} s to clear" in problem.what
     (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: Bounds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
 
