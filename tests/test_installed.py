@@ -28,6 +28,7 @@ USES = {
     "celery": ["celery_task"],
     "dashboard": ["dashboard"],
     "django": ["django_app", "bundled_app"],
+    "encryption": ["secret"],
     "errors": ["sentry_transport", "source_maps"],
     "inbound-mail": ["mail_server"],
     "live": ["live_server"],

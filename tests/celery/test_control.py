@@ -70,7 +70,9 @@ def test_revoking_and_inspecting(caller, caplog):
     caller.until(lambda: inspect.active() == {NODE: []})
 
 
-def test_a_command_that_cancels_a_task_revokes_it(caller):
+def test_a_command_that_cancels_a_task_revokes_it(caller, request):
+    if "rabbitmq" in request.node.name:
+        pytest.skip("on RabbitMQ, the result backend needs the application's database")
     waiting = record.apply_async(["waiting"], countdown=600)
     assert caller.command("cancel", "celery.celery", waiting.id, RESULT_BACKEND="postroom://").wait() == 0
     reader = Celery("reader", broker="postroom://", backend="postroom://", set_as_current=False)

@@ -105,13 +105,14 @@ finally:
     consumer.wait()
 
 from postroom.core.runtime.runtime import broker
+from postroom.operate.events.words import state_of
 from postroom.operate.events.story import event_story
 
 answers = []
 for job, ending, event_id in events:
     story = event_story(broker(), job.queue.name, event_id, 5.0)
     answer = {"ending": ending, "status": job.status(event_id).outcome, "story": story.outcome}
-    answer["word"] = story.now.label
+    answer["word"] = state_of(story.now)
     if job is kept:
         try:
             answer["result"] = job.result(event_id, timeout=0)
@@ -124,7 +125,7 @@ print(json.dumps(answers))
 
 OUTCOMES = {"succeeds": "succeeded", "raises": "failed", "buries": "failed", "crashes": "failed"}
 OUTCOMES |= {"drops": "dropped", "expires": "dropped"}
-WORDS = {"succeeded": "consumed", "failed": "dead", "dropped": "dropped", "cancelled": "cancelled"}
+WORDS = {"succeeded": "succeeded", "failed": "dead", "dropped": "dropped", "cancelled": "cancelled"}
 
 
 @pytest.mark.slow

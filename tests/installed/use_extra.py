@@ -144,6 +144,13 @@ def bundled_app():
     import_module("postroom.processors")
 
 
+def secret():
+    from postroom import Queue, Secret, configure
+
+    configure(encryption_keys="Y2hhbmdlLW1lLWNoYW5nZS1tZS1jaGFuZ2UtbWUtISE=")
+    assert b"blue" not in Queue("tokens", Secret).encode(Secret("blue"))
+
+
 def markdown():
     from postroom.processors.markdown import render
 

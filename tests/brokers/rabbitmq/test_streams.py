@@ -156,7 +156,7 @@ def test_a_node_without_replicas_gets_no_cancelled_events(rabbit_installed: None
         everywhere = RabbitMQBroker(cluster.url, None)
         here, there = (RabbitMQBroker(node.url, None) for node in cluster.nodes[:2])
         everywhere.publish("q", sent := messages(2), 0, PATIENCE)
-        assert everywhere.cancel("q", sent[0].id, running=False) is None
+        assert everywhere.cancel("q", sent[0].id, running=False).answer is None
         first, second = cluster.nodes[:2]
         deleted = f'rabbit_stream_queue:delete_replica(<<"/">>, <<"{CANCELLED}">>, \'{second.name}\')'
         assert first.evaluate(deleted) == "ok"

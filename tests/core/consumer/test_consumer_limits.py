@@ -59,7 +59,7 @@ def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     publish_pages(stage, *({"page": page, "n": f"{page}0", "do": "gate"} for page in "ab"))
     stage.until(lambda: sorted(stage.ns("begin")) == ["a0", "b0"])
     publish_pages(stage, *({"page": page, "n": f"{page}{number}"} for number in range(1, 301) for page in "ab"))
-    stage.until(lambda: (figures := stage.broker.figures("pages")).in_hand == 4 and not figures.ready)
+    stage.until(lambda: (figures := stage.broker.figures("pages")).in_hand == 2 and figures.ready == 2)
     assert sorted(stage.ns("begin")) == ["a0", "b0"]
     stage.open_gate()
     stage.until(lambda: stage.empty("pages"))

@@ -19,6 +19,7 @@ from postroom.extensions.results.states import ResultState
 from postroom.operate.events import actions
 from postroom.operate.events.search import SearchQuery, search_events
 from postroom.operate.events.story import event_story
+from postroom.operate.events.words import state_of
 from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
 
@@ -160,7 +161,7 @@ def record(broker: Broker, event_id: str, *outcomes: str, order: str = "") -> No
 
 
 def labels(broker: Broker, text: str) -> list[str]:
-    return [hit.label for hit in search_events(broker, SearchQuery(text), 9, PATIENCE).hits]
+    return [state_of(hit) for hit in search_events(broker, SearchQuery(text), 9, PATIENCE).hits]
 
 
 @pytest.mark.parametrize("stored", ["4711", "#4711"])
@@ -170,7 +171,7 @@ def test_a_number_is_found_as_people_write_it(broker: Broker, form: str, stored:
     broker.publish("orders", [event({"order": stored}), event({"order": stored + "0"})], 0, PATIENCE)
     record(broker, "earlier", "consumed", order=stored)
     record(broker, "later", "consumed", order=stored + "0")
-    assert labels(broker, form.format(stored)) == ["ready", "consumed"]
+    assert labels(broker, form.format(stored)) == ["ready", "succeeded"]
 
 
 def test_quotes_and_a_number_sign_neither_widen_a_search_nor_hide_an_id(broker: Broker) -> None:
@@ -188,7 +189,7 @@ def test_an_unfinished_flow_is_not_also_listed_as_consumed(broker: Broker) -> No
     record(broker, dead.id, "consumed", "buried")
     record(broker, woken.id, "consumed")
     record(broker, "dropped", "consumed", "buried")
-    assert [labels(broker, each) for each in (dead.id, woken.id, "dropped")] == [["dead"], ["ready"], ["buried"]]
+    assert [labels(broker, each) for each in (dead.id, woken.id, "dropped")] == [["dead"], ["ready"], ["dead"]]
 
 
 def test_a_failed_duplicate_does_not_hide_that_the_event_has_run(broker: Broker) -> None:
@@ -197,8 +198,8 @@ def test_a_failed_duplicate_does_not_hide_that_the_event_has_run(broker: Broker)
     record(broker, duplicate.id, "consumed", "failed", "buried")
     record(broker, "dropped", "consumed", "failed", "buried")
     record(broker, "requeued", "failed", "buried", "consumed")
-    assert labels(broker, duplicate.id) == ["dead", "consumed"]
-    assert labels(broker, "dropped") == ["buried", "consumed"]
+    assert labels(broker, duplicate.id) == ["dead", "succeeded"]
+    assert labels(broker, "dropped") == ["dead", "succeeded"]
     assert labels(broker, "requeued") == ["consumed"]
 
 
@@ -259,12 +260,12 @@ def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(loc
 
     def found(state: str) -> tuple[list[str], bool]:
         result = search_events(broker, SearchQuery(queue="crowded", states=(state,)), 200, PATIENCE)
-        return sorted(hit.label for hit in result.hits), "at most 100" in "".join(result.gaps)
+        return sorted(state_of(hit) for hit in result.hits), "at most 100" in "".join(result.gaps)
 
     try:
         eventually(lambda: len(list(local.folder.glob("started-*"))) == 120, consumer)
-        eventually(lambda: found("running") == (["in hand"] * 20 + ["running"] * 100, True), consumer)
-        eventually(lambda: found("ready") == (["in hand"] * 20, True), consumer)
+        eventually(lambda: found("running") == (["prefetched"] * 20 + ["running"] * 100, True), consumer)
+        eventually(lambda: found("ready") == (["prefetched"] * 20, True), consumer)
     finally:
         broker.close()
         consumer.terminate()
