@@ -71,8 +71,7 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "DBOS Transact: steps, in parallel": ("steps/dbos parallel/rate", PER_SECOND),
     },
     "saas": {
-        "an idle worker: share of a core": ("percent_without_schedules", "{:.1f} %"),
-        "the same with 100,000 idle schedules": ("percent_with_schedules", "{:.1f} %"),
+        "an idle worker with 100,000 schedules: share of a core": ("percent_with_schedules", "{:.1f} %"),
         "10,000 schedules that are due at once have run after": ("seconds_until_all_have_run", SECONDS),
         "1,000 chunks a second reach a reader after, median": ("median_ms", "{:.0f} ms"),
         "50 jobs with 200 readers: the same": ("many_readers/median_ms", "{:.0f} ms"),

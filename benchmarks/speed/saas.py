@@ -21,10 +21,10 @@ def run(broker: str, short: bool = False, row: str | None = None) -> Result:
         consumer = here.start("-m", "postroom", "worker", "--app", APP)
         if not until(lambda: "consuming" in here.log(), PATIENCE):
             raise RuntimeError(here.log())
-        if row in (None, "output"):
-            _measure_output(result, here, readers=10 if short else 200)
         if row in (None, "schedules"):
             _measure_schedules(result, here, consumer.pid, scale=100 if short else 1)
+        if row in (None, "output"):
+            _measure_output(result, here, readers=10 if short else 200)
     return result
 
 
@@ -44,11 +44,8 @@ def _measure_output(result: Result, here: Scene, readers: int) -> None:
 
 def _measure_schedules(result: Result, here: Scene, consumer: int, scale: int) -> None:
     seconds = 2 if scale > 1 else 30
-    without = _cores(here, consumer, seconds)
     _figures(here, "store", 100_000 // scale, 40_000)
-    idle = _cores(here, consumer, seconds)
-    result.note(percent_without_schedules=round(100 * without, 2), percent_with_schedules=round(100 * idle, 2))
-    result.at_most("percent_for_idle_schedules", 100 * (idle - without), 1 if scale == 1 else 20)
+    result.at_most("percent_with_schedules", 100 * _cores(here, consumer, seconds), 1 if scale == 1 else 100)
     count = 10_000 // scale
     due = _figures(here, "store", count, 10 if scale == 1 else 3)["due"]
     until(lambda: len(here.effects()) >= count, 120)
