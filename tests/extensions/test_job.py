@@ -134,7 +134,7 @@ def test_the_constraints_of_pydantic_apply_and_a_secret_does_not_become_asterisk
 
     with pytest.raises(WrongPayload, match="amount: Input should be greater than 0"):
         order.enqueue(0)
-    with pytest.raises(WrongPayload, match="SecretStr"):
+    with pytest.raises(WrongPayload, match=r"payload\[.token.\]: a secret cannot be stored without a key"):
         order.enqueue(1, pydantic.SecretStr("hunter2"))
 
 

@@ -213,7 +213,7 @@ class Codec(Generic[P]):
     def decode(self, body: bytes) -> P:
         """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody, and
         UnknownKey for a secret that cannot be decrypted."""
-        if encryption.MARKER in body:
+        if body.find(encryption.MARKER) >= 0:  # ``in`` is slower for bytes
             return self._decrypt(parse(body))
         payload = self.decode_as_stored(body)
         if self.has_secrets and _MASK in body:

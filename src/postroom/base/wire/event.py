@@ -108,7 +108,7 @@ def listen_to_progress(listener: Callable[[str, str, Progress], None]) -> None:
 
 def event_of(queue: str, message: Message) -> Event:
     own = message.headers
-    if not own:
+    if h.are_usual(own):
         return Event(message.id, queue, 1, {}, message.published, None)
     return Event(
         message.id,

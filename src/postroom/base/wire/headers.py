@@ -88,6 +88,14 @@ TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
 """The headers with text for people. They may be truncated to make the headers fit."""
 
 
+_ONLY_CALL: Final = {CALL: True}
+
+
+def are_usual(headers: Mapping[str, Header]) -> bool:
+    """Returns whether an event has no header but that of ``enqueue``. Most have none other, and skip many checks."""
+    return not headers or headers == _ONLY_CALL
+
+
 def without_middle(text: str, limit: int) -> str:
     """Truncates a text to at most ``limit`` characters by removing its middle."""
     if len(text) <= limit:
@@ -237,4 +245,4 @@ def marked(headers: Headers) -> bool:
     """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
     has killed one. If it starts and is redelivered again, that counts as a crash. Release 0.2 and earlier
     count every redelivery, so a consumer that has only prefetched it returns it as a new copy."""
-    return bool(headers) and (SUSPECT in headers or number(headers, CRASHES) > 0)
+    return SUSPECT in headers or (CRASHES in headers and number(headers, CRASHES) > 0)

@@ -1,7 +1,10 @@
 """Converts between messages and table columns. Headers are stored as JSON, or as NULL if there are none."""
 
+from typing import Final
+
 import msgspec
 
+from postroom.base.wire.headers import CALL
 from postroom.base.wire.message import Headers, Message, is_header
 
 
@@ -10,6 +13,10 @@ def message(event_id: str, body: bytes | str, headers: str | None, published: fl
     if not isinstance(body, bytes):
         body = str(body).encode()
     return Message(str(event_id), body, decoded(headers), published if isinstance(published, float) else 0.0)
+
+
+_ONLY_CALL: Final = msgspec.json.encode({CALL: True}).decode()
+"""The column of most jobs."""
 
 
 def encoded(headers: Headers) -> str | None:
@@ -28,6 +35,8 @@ def decoded(column: str | None) -> Headers:
     """Parses the column ``headers``. Drops invalid values, which another program may have written."""
     if not column:
         return {}
+    if column == _ONLY_CALL:
+        return {CALL: True}
     try:
         return valid(msgspec.json.decode(column))
     except msgspec.DecodeError:

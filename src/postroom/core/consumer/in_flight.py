@@ -207,7 +207,7 @@ class InFlight:
 def mark_of(delivery: Delivery) -> Mark:
     """Returns ``_key`` plus the publish time, which tells apart two events that were published with the same id."""
     message = delivery.message
-    if not message.headers:
+    if h.are_usual(message.headers):
         return delivery.queue, message.id, 0, "", message.published
     return *_key(delivery), message.published
 

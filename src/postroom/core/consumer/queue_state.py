@@ -116,7 +116,7 @@ class QueueState:
 
     def add(self, event: InFlightEvent) -> None:
         headers = event.delivery.message.headers
-        if headers and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
+        if not h.are_usual(headers) and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
             self.timing.had_long_limit = True
         self.waiting.add(event)
 

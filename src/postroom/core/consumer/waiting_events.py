@@ -27,7 +27,7 @@ class WaitingEvents(deque[InFlightEvent]):
         if not self:
             self.since = time.monotonic()
         headers = event.delivery.message.headers
-        if not (headers and h.urgent(headers)):
+        if h.are_usual(headers) or not h.urgent(headers):
             self.append(event)
             return
         if self._in_a_row >= IN_A_ROW and self._urgent < len(self):

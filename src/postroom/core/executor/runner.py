@@ -183,7 +183,7 @@ class QueueRunner:
         """Checks that the event may run, and returns its decoded payload. Raises Expired, Unsupported, Undecodable,
         and whatever an extension's ``admit`` or the application's own decoding raises."""
         headers, admitting = item.headers, self._admitting
-        if headers:
+        if not h.are_usual(headers):
             self._check(item)
             if not self._extensions.headers.isdisjoint(headers):
                 admitting = self._select(Extension.admit, headers)

@@ -107,7 +107,7 @@ class Recorder:
             attempt = RecordedAttempt(
                 queue, message.id, now, seconds, outcome, 1, message.published, host, pid, release
             )
-            if headers := message.headers:
+            if not h.are_usual(headers := message.headers):
                 attempt.attempt += h.number(headers, h.ATTEMPTS)
                 attempt.name = h.name_of(headers)
                 attempt.parent_queue, attempt.parent_id = h.parent_of(headers)
