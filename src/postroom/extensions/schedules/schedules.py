@@ -17,7 +17,6 @@ from postroom.extend import (
     aqueue_json_publish,
     assign_queue,
     current,
-    find_assignment,
     joins_at_call,
     queue_json_publish,
     refuse_async,
@@ -66,7 +65,7 @@ class Schedules:
     """
 
     def __init__(self) -> None:
-        if find_assignment(SCHEDULES) is not None:
+        if SCHEDULES in current().registry.assignments:  # ``find_assignment`` would import the other modules.
             return
         extension = RunTimeSchedules()
         current().extensions.install(extension)
