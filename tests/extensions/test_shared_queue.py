@@ -235,8 +235,8 @@ def test_commands_find_the_id_that_enqueue_returns(stage):
     enqueue(stage, "print('id:', known.enqueue(1))")
     event_id = stage.log().partition("id: ")[2].split()[0]
     stage.consumer("--all", app=APP)
-    stage.until(lambda: "consumed" in command(stage, "search", event_id))
-    assert "consumed" in command(stage, "event", event_id)
+    stage.until(lambda: "succeeded" in command(stage, "search", event_id))
+    assert "succeeded" in command(stage, "event", event_id)
 
 
 @pytest.mark.medium
@@ -251,7 +251,7 @@ def test_each_job_has_its_own_time_limit_and_name(stage):
     enqueue(stage, "hanging.enqueue(1); known.enqueue(2)")
     stage.consumer("--all", app=APP)
     stage.until(lambda: stage.ns() == [2] and "over its limit of 0.2 s" in stage.log())
-    for name, state in (("hanging", "dead"), ("known", "consumed")):
+    for name, state in (("hanging", "dead"), ("known", "succeeded")):
         stage.until(lambda name=name, state=state: state in command(stage, "search", "--name", name))
 
 

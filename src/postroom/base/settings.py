@@ -140,7 +140,7 @@ def _encryption_keys(value: object, source: str) -> tuple[str, ...]:
 
     listed = value if isinstance(value, list | tuple) else [value]
     texts = [key.decode(errors="replace") if isinstance(key, bytes) else str(key) for key in listed]
-    keys = tuple(unquoted(key) for text in texts for key in text.replace(",", " ").split())
+    keys = tuple(unquoted(key) for text in texts for key in unquoted(text).replace(",", " ").split())
     if not all(re.fullmatch(r"[A-Za-z0-9_-]{43}=", key) for key in keys):
         raise SettingsError(
             f"encryption_keys from {source} must be Fernet keys, the newest first. This prints one: python -c "

@@ -184,5 +184,7 @@ def test_a_line_an_event_on_a_terminal(stage: Stage) -> None:
     said = b""
     while said.count(b"\n") < 301:
         said += os.read(ours, 4096)
-    assert [line.split()[:3] for line in said.decode().splitlines()] == [["plain", each, "ok"] for each in ids]
+    assert [line.split()[:3] for line in said.decode().splitlines()] == [
+        ["plain", event_id, "succeeded"] for event_id in ids
+    ]
     os.close(ours)

@@ -200,7 +200,7 @@ def test_a_failed_duplicate_does_not_hide_that_the_event_has_run(broker: Broker)
     record(broker, "requeued", "failed", "buried", "consumed")
     assert labels(broker, duplicate.id) == ["dead", "succeeded"]
     assert labels(broker, "dropped") == ["dead", "succeeded"]
-    assert labels(broker, "requeued") == ["consumed"]
+    assert labels(broker, "requeued") == ["succeeded"]
 
 
 @pytest.mark.medium
