@@ -140,13 +140,16 @@ def job_is_on(name: str, queues: Sequence[str]) -> str:
     return f"; the job {name!r} is on the queue {' and on '.join(map(repr, queues))}" if queues else ""
 
 
-def did_you_mean(word: str, known: Sequence[str]) -> str:
-    """Returns the end of an error message, which suggests the words of ``known`` that are closest to ``word``."""
+def did_you_mean(word: str, known: Sequence[str], otherwise: str | None = None) -> str:
+    """Returns the end of an error message, which suggests the words of ``known`` that are closest to ``word``. If
+    none is close, it is ``otherwise``, by default a list of the known words."""
     from difflib import get_close_matches  # for mistakes only
 
     close = get_close_matches(word, known, n=3, cutoff=0.5)
     if close:
         return f"; did you mean {' or '.join(repr(name) for name in close)}?"
+    if otherwise is not None:
+        return otherwise
     if known:
         return f"; known are {', '.join(sorted(known)[:20])}"
     return "; none is declared"

@@ -20,6 +20,7 @@ from postroom import queue_json_publish, queue_json_publish_many
 django.setup()
 
 from benchmarks.apps.till.queues import published, relayed  # noqa: E402
+from postroom.core.relay.drain import DrainOutcome  # noqa: E402
 from postroom.core.relay.drain import drain as drain_window  # noqa: E402
 from postroom.core.relay.sources import sources  # noqa: E402
 
@@ -70,7 +71,7 @@ def drain(events: int) -> dict[str, float]:
         with transaction.atomic():  # handed over, so that nobody but the relay publishes it
             queue_json_publish_many(relayed, visits, connection=connection.connection)
         start = time.perf_counter()
-        while drain_window(outbox, relayed.name, wait=False):
+        while drain_window(outbox, relayed.name, wait=False) is DrainOutcome.MORE:
             pass
         took["relay"].append(time.perf_counter() - start)
         assert not outbox.queues()

@@ -76,12 +76,11 @@ def _decoded(text: str) -> str:
 def unknown_option(url: str, name: str, known: Sequence[str], advice: str = "") -> SettingsError:
     """Returns the error for an option that the broker does not take. ``advice`` says what to write instead."""
     shown = masked(url)
-    hint = f": {advice}" if advice else did_you_mean(name, known)
     if not re.search(rf"[?&]{re.escape(name)}(?:[=&]|$)", shown):  # it may be a part of the password
+        hint = f": {advice}" if advice else did_you_mean(name, known)
         return SettingsError(f"the URL {shown!r} has an unknown option (in a password, write %26 for &){hint}")
-    if advice or hint.startswith("; did"):
-        return SettingsError(f"the URL {shown!r} has the unknown option {name!r}{hint}")
-    return SettingsError(f"the URL {shown!r} has the unknown option {name!r}: remove it")
+    hint = f": {advice}" if advice else did_you_mean(name, known, otherwise=": remove it")
+    return SettingsError(f"the URL {shown!r} has the unknown option {name!r}{hint}")
 
 
 def without_login(url: str) -> str:

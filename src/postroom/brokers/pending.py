@@ -11,6 +11,11 @@ if TYPE_CHECKING:
 MAX_PENDING: Final = 10_000
 
 
+def too_many_requests() -> str:
+    """Returns the reason for which ``Pending.add`` refuses a request."""
+    return f"{MAX_PENDING:,} requests of this process wait for replies already"
+
+
 class Pending:
     """The futures of up to 10,000 requests, by request id. Thread-safe. A future is removed when it is done or
     cancelled, so only the first reply counts, and a caller that gives up leaks nothing."""
@@ -22,9 +27,7 @@ class Pending:
         """Registers the future for a request's reply. Raises NotPublished if too many requests are pending."""
         if len(self._waiting) >= MAX_PENDING:
             raise NotPublished(
-                f"the request {identity} was not published to the queue {queue!r}: {MAX_PENDING:,} requests of this "
-                "process wait for replies already",
-                [identity],
+                f"the request {identity} was not published to the queue {queue!r}: {too_many_requests()}", [identity]
             )
         self._waiting[identity] = reply
         reply.add_done_callback(lambda _: self._waiting.pop(identity, None))

@@ -30,7 +30,7 @@ def on_this_site(static_url: str, own_url: str) -> str:
 @require_safe
 def serve(request: HttpRequest, name: str) -> HttpResponse:
     """Returns the script of this name. Anybody may read it, as anybody may read the static files."""
-    file = next((each for each in FOLDER.glob("*.js") if each.name == name), None)
+    file = next((script for script in FOLDER.glob("*.js") if script.name == name), None)
     if file is None:
         return HttpResponseNotFound()
     headers = {"Content-Type": "text/javascript; charset=utf-8", "Cache-Control": "max-age=300"}

@@ -12,7 +12,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.connection import write
 from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.relay.drain import drain
+from postroom.core.relay.drain import DrainOutcome, drain
 from postroom.errors import NotPublished, OutboxError, PublishUnknown
 from testbed.database import Database as Server
 from testbed.waiting import eventually
@@ -37,7 +37,11 @@ def test_what_is_committed_leaves_in_order(
     ((waiting),) = outbox.waiting()
     assert (waiting.queue, waiting.depth) == ("jobs", 1499)
     assert time.time() - 60 < waiting.since <= time.time()
-    assert [drain(outbox, "jobs", wait=False) for _ in range(3)] == [True, False, False]
+    assert [drain(outbox, "jobs", wait=False) for _ in range(3)] == [
+        DrainOutcome.MORE,
+        DrainOutcome.EMPTY,
+        DrainOutcome.EMPTY,
+    ]
     assert numbers(broker) == list(range(1, 1500))
     message = broker.peek("jobs", 1)[0]
     assert (message.id, message.headers) == (first, {"tenant": "ada", "n": 2, "x": 0.5, "on": True})
@@ -140,7 +144,7 @@ def test_limits_for_requests_end_neither_the_lock_nor_the_wait_for_it(
     second = opened(database)
     for each in (outbox, second):
         each.do(OF_REQUESTS[database.kind])
-    more: list[bool | None] = []
+    more: list[DrainOutcome] = []
     waiting = threading.Thread(target=lambda: more.append(drain(second, "jobs", wait=True)))
     with outbox.locked("jobs", wait=False, silence=60) as mine:
         assert mine
@@ -149,7 +153,7 @@ def test_limits_for_requests_end_neither_the_lock_nor_the_wait_for_it(
         time.sleep(1.2)  # longer than each of the limits
         outbox.delete([row.number for row in rows])
     waiting.join()
-    assert more == [False]
+    assert more == [DrainOutcome.EMPTY]
     second.close()
 
 
@@ -209,7 +213,7 @@ def test_what_the_broker_has_not_confirmed_stays(
         with pytest.raises(error):
             drain(outbox, "jobs", wait=False)
     assert [row.message.body for row in outbox.oldest("jobs", 10)] == [b"2", b"3"]
-    assert drain(outbox, "jobs", wait=False) is False
+    assert drain(outbox, "jobs", wait=False) is DrainOutcome.EMPTY
     ids = [message.id for message in broker.peek("jobs", 10)]
     assert numbers(broker) == [0, 1, 2, 2, 3]
     assert ids[2] == ids[3], "sent again, and known by its id"
@@ -260,7 +264,7 @@ def test_who_has_the_lock_and_says_nothing_loses_it(
     def hang() -> None:
         with silent.locked("jobs", wait=False, silence=1.0) as mine:
             assert mine
-            assert drain(outbox, "jobs", wait=True) is False
+            assert drain(outbox, "jobs", wait=True) is DrainOutcome.EMPTY
             assert numbers(broker) == [1]
             silent.delete([1])
 
@@ -282,7 +286,7 @@ def test_no_transaction_that_goes_on_is_waited_for(
         queue_json_publish(jobs, -1, connection=other)
         queue_json_publish_many(jobs, range(part), connection=session)
         session.commit()
-        while drain(outbox, "jobs", wait=False):
+        while drain(outbox, "jobs", wait=False) is DrainOutcome.MORE:
             pass
         other.rollback()
     other.close()
@@ -313,7 +317,12 @@ def test_what_is_due_at_many_times_keeps_no_lock_for_long(
         queue_json_publish(jobs, number, delay=number + 1, connection=session)
     session.commit()
     configure(broker=URL, publish_timeout=1e-9)
-    assert [drain(outbox, "jobs", wait=False) for _ in range(4)] == [True, True, False, False]
+    assert [drain(outbox, "jobs", wait=False) for _ in range(4)] == [
+        DrainOutcome.MORE,
+        DrainOutcome.MORE,
+        DrainOutcome.EMPTY,
+        DrainOutcome.EMPTY,
+    ]
     broker.advance(10)
     assert numbers(broker) == [0, 1, 2]
 
@@ -326,7 +335,7 @@ def test_queues_whose_names_differ_in_case_alone(
     session.commit()
     other = opened(database)
     with outbox.locked("Mail", wait=False, silence=60):
-        one = drain(other, "mail", wait=False) is None
+        one = drain(other, "mail", wait=False) is DrainOutcome.LOCKED
     assert one == (database.kind == "mariadb"), "who reads the one there reads the other too"
     for name in outbox.queues():
         drain(other, name, wait=False)
@@ -342,9 +351,9 @@ def test_queues_go_side_by_side(broker: MemoryBroker, database: Server, outbox: 
     other = opened(database)
     with outbox.locked("a", wait=False, silence=60) as mine:
         assert mine
-        assert drain(other, "a", wait=False) is None
-        assert drain(other, "b", wait=False) is False
-    assert drain(other, "a", wait=False) is False
+        assert drain(other, "a", wait=False) is DrainOutcome.LOCKED
+        assert drain(other, "b", wait=False) is DrainOutcome.EMPTY
+    assert drain(other, "a", wait=False) is DrainOutcome.EMPTY
     other.close()
 
 
@@ -375,7 +384,7 @@ def test_large_events_are_not_all_held_at_once(
     session.commit()
     held = [len(row.message.body) for row in outbox.oldest("jobs", 1000)]
     assert len(held) == 16
-    assert [drain(outbox, "jobs", wait=False) for _ in range(2)] == [True, False]
+    assert [drain(outbox, "jobs", wait=False) for _ in range(2)] == [DrainOutcome.MORE, DrainOutcome.EMPTY]
     assert [message.id for message in broker.peek("jobs", 100)] == [f"n{number}" for number in range(count)]
 
 

@@ -1,4 +1,6 @@
-"""Decides which errors are the same. Dead letters, problems and alerts all group errors with this module."""
+"""Decides which errors are the same. Dead letters, problems and alerts all group errors with this module.
+
+It also decodes the reason of a dead letter, whose released format is one line of text."""
 
 import re
 from functools import lru_cache
@@ -51,3 +53,9 @@ def raised(reason: str, step: str = "") -> str:
     burial = re.match(_BURIAL, reason)
     error = reason[burial.end() :] if burial else reason
     return re.sub(_STEP_FAILED, "", error) if step else error
+
+
+def without_details(reason: str) -> str:
+    """Returns the part of a reason that cannot quote a payload: its exception's type, or the text before a colon."""
+    burial = re.match(rf"(?:{_BURIAL})([\w.]+)", reason)
+    return burial[1] if burial else reason.partition(":")[0]

@@ -25,25 +25,26 @@ class Reply(Struct):
     body: bytes
 
 
-def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
-    """Returns a result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
+def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES, subject: str = "the result") -> bytes:
+    """Returns a result as JSON. Raises WrongReply, which calls it ``subject``, if it cannot be encoded or exceeds
+    ``max_bytes``."""
     try:
         body = to_json(returned)
     except RecursionError:
-        raise WrongReply(f"the result {TOO_DEEP}, or it contains itself") from None
+        raise WrongReply(f"{subject} {TOO_DEEP}, or it contains itself") from None
     except (BadBody, TypeError, ValueError, OverflowError) as error:
-        raise WrongReply(f"the result is not JSON ({error}): return ids, or text and numbers") from error
-    check_result(returned, body, max_bytes)
+        raise WrongReply(f"{subject} is not JSON ({error}): return ids, or text and numbers") from error
+    check_result(returned, body, max_bytes, subject)
     return body
 
 
-def check_result(returned: object, body: bytes, max_bytes: int) -> None:
+def check_result(returned: object, body: bytes, max_bytes: int, subject: str = "the result") -> None:
     """Raises WrongReply if a result's JSON has lost a NaN, or exceeds ``max_bytes``."""
     if b"null" in body and has_nan(returned):
-        raise WrongReply("the result has NaN or infinity, which JSON cannot carry")
+        raise WrongReply(f"{subject} has NaN or infinity, which JSON cannot carry")
     if len(body) > max_bytes:
         raise WrongReply(
-            f"the result is {len(body)} bytes as JSON, and {max_bytes} are the most: return a reference to it"
+            f"{subject} is {len(body)} bytes as JSON, and {max_bytes} are the most: return a reference to it"
         )
 
 

@@ -13,7 +13,7 @@ from typing import Final
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.pending import Pending
+from postroom.brokers.pending import Pending, too_many_requests
 from postroom.errors import NoReply, NotPublished, PublishUnknown
 
 from . import messages
@@ -69,8 +69,8 @@ class _RequestSender(Sender):
                     self._items[item.id] = item
                     reply.add_done_callback(lambda _, event_id=item.id: self._items.pop(event_id, None))  # type: ignore[misc]
                     accepted.append(call)
-            except NotPublished as error:  # too many wait
-                Part(call, call.items).fail(str(error).rpartition(": ")[2])
+            except NotPublished:
+                Part(call, call.items).fail(too_many_requests())
         super().submit(accepted)
 
     def _is_idle(self, channel: ConfirmChannel) -> bool:

@@ -17,7 +17,7 @@ from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
-from .drain import Attempts, OutboxQueue, drain, publish_rows
+from .drain import Attempts, DrainOutcome, OutboxQueue, drain, publish_rows
 
 log = logging.getLogger("postroom")
 
@@ -223,7 +223,7 @@ class BackgroundRelay:
         try:
             if name not in databases:
                 databases[name] = self._open(name)
-            more = drain(databases[name], queue, wait=self._wait_for_others)
+            outcome = drain(databases[name], queue, wait=self._wait_for_others)
         except PostroomError as error:
             if isinstance(error, OutboxError) and (database := databases.pop(name, None)) is not None:
                 database.close()
@@ -238,7 +238,7 @@ class BackgroundRelay:
             log.exception("what was committed for %s is left to the relay", queue)
             return False
         self._attempts.succeeded(place)
-        return bool(more)
+        return outcome is DrainOutcome.MORE
 
 
 def _close(databases: dict[str, OutboxDatabase]) -> None:

@@ -2,6 +2,7 @@
 
 import logging
 import random
+from enum import Enum, auto
 from itertools import groupby
 from math import ceil
 from time import monotonic, time
@@ -26,25 +27,29 @@ Mark = tuple[str, int, str]
 """Identifies a row by its outbox, its number and its event's id."""
 
 
-def drain(database: OutboxDatabase, queue: str, wait: bool) -> bool | None:
-    """Publishes up to 1,000 of a queue's oldest rows, and deletes them. Returns whether more are likely to wait, or
-    None if another process has the queue's lock and ``wait`` is not set.
+class DrainOutcome(Enum):
+    EMPTY = auto()
+    MORE = auto()
+    """More rows are likely to wait."""
+    LOCKED = auto()
+    """Another process drains the queue."""
+
+
+def drain(database: OutboxDatabase, queue: str, wait: bool) -> DrainOutcome:
+    """Publishes up to 1,000 of a queue's oldest rows, and deletes them. With ``wait``, it waits for the queue's lock.
 
     Raises BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash, or a
     publish with an unknown outcome, can send an event twice, with the same id.
     """
-    with database.locked(queue, wait, 2 * publish_timeout() + LOCK_GRACE) as mine:
-        if not mine:
-            return None
+    with database.locked(queue, wait, 2 * publish_timeout() + LOCK_GRACE) as has_lock:
+        if not has_lock:
+            return DrainOutcome.LOCKED
         rows = database.oldest(queue, PUBLISH_WINDOW)
         published, failed = publish_rows(database, rows)
     if failed is not None:
         raise failed
-    return (
-        published < len(rows)
-        or len(rows) == PUBLISH_WINDOW
-        or sum(len(row.message.body) for row in rows) >= MAX_WINDOW_BYTES
-    )
+    was_full = len(rows) == PUBLISH_WINDOW or sum(len(row.message.body) for row in rows) >= MAX_WINDOW_BYTES
+    return DrainOutcome.MORE if was_full or published < len(rows) else DrainOutcome.EMPTY
 
 
 def publish_rows(database: OutboxDatabase, rows: list[Row]) -> tuple[int, BrokerError | None]:

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 from postroom.base.databases.tables import MissingTables
 from postroom.errors import PostroomError
 
-from .drain import drain
+from .drain import DrainOutcome, drain
 from .sources import sources
 
 
@@ -17,7 +17,7 @@ def drain_outboxes(queues: Collection[str]) -> str:
         for source in sources():
             with suppress(MissingTables), closing(source.open()) as database:
                 for queue in database.queues() if database.writable() else ():
-                    while queue in queues and drain(database, queue, wait=True):
+                    while queue in queues and drain(database, queue, wait=True) is DrainOutcome.MORE:
                         pass
     except PostroomError as error:
         return str(error)

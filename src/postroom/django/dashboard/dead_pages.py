@@ -65,7 +65,9 @@ def _reason(group: LetterGroup, payloads: bool) -> str:
     reason, step = group.latest.reason, group.latest.step
     if step:
         return in_step(safe(step), error_text(raised(reason, step), payloads))
-    return shown(reason, payloads).removeprefix("it failed: ")
+    if payloads and group.latest.attempts <= 1:
+        reason = raised(reason)
+    return shown(reason, payloads)
 
 
 def _dead_numbers(queue: str | None = None) -> dict[str, int]:

@@ -1,7 +1,6 @@
 """What all dashboard pages share: permissions, rendering and the audit log."""
 
 import logging
-import re
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
@@ -13,6 +12,7 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_http_methods
 
 from postroom.base.formatting import first_line
+from postroom.base.policy.error_groups import without_details
 from postroom.base.text.printable import safe
 from postroom.base.version import VERSION
 from postroom.django.permission import View, allowed, visible_to
@@ -102,16 +102,12 @@ def may_change(user: Any, queue: str) -> bool:
     return allowed("DASHBOARD_CHANGED_BY", getattr(user, "is_superuser", False), user, queue)
 
 
-_RAISED = re.compile(r"(?:it failed: |all \d+ attempts failed, the last with )([\w.]+)")
-
-
 def shown(reason: str, payloads: bool) -> str:
     """Returns the first line of the reason why an event failed or was buried. Without the permission ``payloads``,
     only the exception's type or the text before the colon, because the rest may quote a payload."""
     if payloads:
         return first_line(reason) or "no reason is given"
-    raised = _RAISED.match(reason)
-    return first_line(raised[1] if raised else reason.partition(":")[0])
+    return first_line(without_details(reason))
 
 
 def record(request: HttpRequest, action: str, queue: str, what: str) -> None:

@@ -68,9 +68,9 @@ def write_output(value: Any) -> None:
         WrongPayload: The value is not JSON, or is too large.
     """
     try:
-        chunk = encoded(value)
+        chunk = encoded(value, subject="a chunk of output")
     except WrongReply as error:
-        raise WrongPayload(str(error).replace("the result", "a chunk of output", 1)) from error
+        raise WrongPayload(str(error)) from error
     if (attempt := running.get()) is None:
         if current_thread() is not main_thread():
             _warn_unless_called_directly()

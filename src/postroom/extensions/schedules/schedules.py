@@ -204,9 +204,8 @@ def _set_event(
     payload = parse(queue.encode(declared.payload_of((), arguments or {})))
     target = queue.job or queue.name
     schedule = StoredSchedule(_checked(name), target, payload, queue.version, queue.marks_calls, times)
-    message_for(
-        schedule, tick_id(name, datetime.now(UTC).replace(microsecond=0))
-    )  # It refuses a missing key, and a name that is too long for an id.
+    # A trial message refuses a missing key, and a name that is too long for an id.
+    message_for(schedule, tick_id(name, datetime.now(UTC).replace(microsecond=0)))
     return ScheduleEvent("set", name, schedule, paused)
 
 

@@ -58,8 +58,9 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
     parts.append(problems(finder.find(listed if up else None)))
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
-        measures = service_checks.check_live_servers([("127.0.0.1", settings().live_port)]).measures
-        clients = [({"server": each.label.removesuffix(" clients")}, each.value) for each in measures]
+        host, port = "127.0.0.1", settings().live_port
+        measures = service_checks.check_live_servers([(host, port)]).measures
+        clients = [({"server": f"{host}:{port}"}, measure.value) for measure in measures]
         parts.append(_family("live_connections", "gauge", "Browsers connected to the live server.", clients))
     return "".join(parts)
 

@@ -45,7 +45,7 @@ def read(broker: Broker, queues: list[str]) -> QueueListing:
         return list_queues_in_broker(broker, names, starting=names)
     others = [name for name in known_queues(broker) if name not in assigned and not is_stream(name)]
     sampled = broker.all_figures(others, SAMPLE_AGE) if others else {}
-    names = [*assigned, *(name for name, its in sampled.items() if is_abandoned(its))]
+    names = [*assigned, *(name for name, figures in sampled.items() if is_abandoned(figures))]
     listed = list_queues_in_broker(broker, names, starting=names)
     listed.queues = [state for state in listed.queues if state.queue in assigned or is_abandoned(state.figures)]
     return listed
@@ -114,6 +114,6 @@ def declared_bounds(queue: str) -> Bounds:
     assignments = registry.assignments()
     if (assignment := assignments.get(queue)) is None:
         return Bounds()
-    owner = next((each for each in assignments.values() if queue in each.companions), assignment)
+    owner = next((other for other in assignments.values() if queue in other.companions), assignment)
     scales_to_zero = owner.options.dedicated and owner.schedule is None
     return Bounds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)

@@ -54,10 +54,10 @@ def check_outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
             "connection to the database"
         )
     outboxes = read_outboxes(places)
-    statuses = [status for each in outboxes for status in _in_outbox(each, queues, late)]
-    waiting = sum(waits.depth for each in outboxes for waits in each.waiting.values())
+    statuses = [status for outbox in outboxes for status in _in_outbox(outbox, queues, late)]
+    waiting = sum(waits.depth for outbox in outboxes for waits in outbox.waiting.values())
     measures = list(_outbox_measures(outboxes, queues, late))
-    relays = max((each.relays for each in outboxes if each.relays is not None), default=None)
+    relays = max((outbox.relays for outbox in outboxes if outbox.relays is not None), default=None)
     return CheckResult(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
 
 
@@ -97,18 +97,20 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
         )
         yield Problem(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
         return
-    waiting = [each for name, each in outbox.waiting.items() if not queues or name in queues]
-    for each in waiting:
-        waited = each.age
+    waiting = [backlog for name, backlog in outbox.waiting.items() if not queues or name in queues]
+    for backlog in waiting:
+        waited = backlog.age
         judged = checks.outbox(waited, outbox.relays, late)
         bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
-        what = f"{counted(each.depth)} in the {about}, the oldest for {waited:,.0f} s"
+        what = f"{counted(backlog.depth)} in the {about}, the oldest for {waited:,.0f} s"
         if waited > bound:
             what += f", above {bound:,.0f} s"
         command = "postroom doctor"
         if outbox.relays == 0:
             what, command = f"{what}, and no relay runs", "postroom relay"
-        yield Problem(judged.level, judged.state, each.queue, what, command if judged.level else "", count=each.depth)
+        yield Problem(
+            judged.level, judged.state, backlog.queue, what, command if judged.level else "", count=backlog.depth
+        )
     if not waiting:
         judged = checks.outbox(None, outbox.relays, late)
         if judged.level:
@@ -119,7 +121,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
 
 
 def _outbox_measures(outboxes: list[OutboxState], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
-    known = [each for each in outboxes if not each.error]
+    known = [outbox for outbox in outboxes if not outbox.error]
     if known:
         # Also of queues with no waiting event, so that graphs have no holes.
         waits = waiting_by_queue(known)
@@ -127,8 +129,8 @@ def _outbox_measures(outboxes: list[OutboxState], queues: list[str], late: tuple
             waiting = waits.get(name, NOTHING_WAITING)
             yield Measure(f"{name} depth", waiting.depth)
             yield Measure(f"{name} lag", waiting.age, "s", late)
-    for each in known:
-        yield Measure(f"{each.name} relays", each.relays)
+    for outbox in known:
+        yield Measure(f"{outbox.name} relays", outbox.relays)
 
 
 def _running(relays: int | None) -> str:
