@@ -5,12 +5,10 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from functools import partial
 from itertools import count
-from typing import Any, Final
+from typing import Any
 
 from postroom.base.databases.connections import ConnectionPool, DatabaseKind
-from postroom.base.policy import prefetch
 from postroom.base.policy.blame import OVERDUE, how_it_ended
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
@@ -46,14 +44,13 @@ from .log import name as event_name
 from .pool_size import Bounds, PoolSize, is_elastic
 from .quarantine import Quarantine
 from .queue_state import QueueState
+from .rebalancer import Rebalancer
 from .time_limits import TimeLimits
 from .timers import Timers
 from .worker_starts import WorkerStarts
 from .workload import Busy
 
 log = logging.getLogger("postroom")
-
-MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
 
 
 class ExecutorPool:
@@ -465,7 +462,7 @@ class ExecutorPool:
         if self.serving:
             if self._autoscaler is not None:
                 self._resize(self._autoscaler)
-            self._rebalance()
+            Rebalancer(self._size, self._dispatcher, self._members, self._deliveries).run()
         self._end_replaced()
         for executor in self._all_executors():
             if executor.ready and executor.workload.events:
@@ -506,69 +503,6 @@ class ExecutorPool:
         self.feed()
         if not autoscaler.is_at_rest or len(serving) > 1 or any(queue.with_old_code for queue in self.served):
             self._timers.at("check", CHECK_INTERVAL, self._check_executors)
-
-    def _rebalance(self) -> None:
-        """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
-        busy = [queue for queue in self.served if queue.waiting or self._dispatcher.held(queue)]
-        for queue, slots in self._dispatcher.expected_slots(busy).items():
-            queue.slots = slots
-            self._deliveries.adapt(queue)
-        running: dict[str, dict[ExecutorProcess, list[float]]] = {}
-        for executor in self._members:
-            for each in executor.workload.busy() if executor.ready else ():
-                running.setdefault(each.queue.name, {}).setdefault(executor, []).append(each.seconds)
-        for queue in busy:
-            if not queue.is_batch:
-                self._recall_if_slow(queue, running.get(queue.name, {}))
-                self._share_if_stalled(queue, running.get(queue.name, {}))
-        for queue in self.served:
-            self._yield_if_full(queue)
-
-    def _recall_if_slow(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
-        """Recalls the events that were sent ahead to an executor if they would wait there for over
-        ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue. ``running`` has the run
-        times so far of the queue's running events."""
-        total = self._dispatcher.bounds[queue.name].total
-        for executor, seconds in running.items():
-            slots = executor.workload.slots[queue.name]
-            ahead = executor.workload.load[queue.name] - slots
-            if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
-                mean = max(queue.timing.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
-                if mean * -(-ahead // slots) > MAX_WAIT_AHEAD:
-                    queue.timing.mean = mean  # so that they are not sent ahead again
-                    executor.send(Recall(queue.name))
-
-    def _share_if_stalled(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
-        """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
-        everywhere = [each for seconds in running.values() for each in seconds]
-        stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
-        if stalled < prefetch.HELD_SECONDS:
-            queue.timing.stall = prefetch.HELD_SECONDS
-        elif stalled > queue.timing.stall:
-            queue.timing.stall = stalled + prefetch.HELD_SECONDS
-            queue.timing.mean = max(queue.timing.mean or 0.0, stalled)
-            self._deliveries.adapt(queue)
-            self._deliveries.share(queue, partial(self._recall, queue))
-
-    def _yield_if_full(self, queue: QueueState) -> None:
-        """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
-        queue with keys and no lines stays while one of its events runs, because no other consumer could take over
-        that key."""
-        is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
-        if is_waiting and queue.declaration.keys is not None and not queue.has_lines:
-            is_waiting = not self._dispatcher.held(queue)
-        now = time.monotonic()
-        if not is_waiting and queue not in self._deliveries.yielded:
-            queue.timing.served_at = now
-        elif now - queue.timing.served_at > prefetch.HELD_SECONDS:
-            queue.timing.served_at = now  # so the broker is asked once a second
-            self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
-
-    def _recall(self, queue: QueueState) -> None:
-        for executor in self._members:
-            workload = executor.workload
-            if executor.ready and workload.load.get(queue.name, 0) > workload.slots.get(queue.name, 0):
-                executor.send(Recall(queue.name))
 
     # Recycling and deaths
 

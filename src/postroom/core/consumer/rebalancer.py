@@ -1,0 +1,95 @@
+"""Moves events that wait too long in a pool to another executor, or leaves them to another consumer."""
+
+import time
+from functools import partial
+from typing import Final
+
+from postroom.base.policy import prefetch
+from postroom.core.executor.protocol import Recall
+
+from .deliveries import Deliveries
+from .dispatcher import Dispatcher
+from .executor_process import ExecutorProcess
+from .pool_size import PoolSize
+from .queue_state import QueueState
+
+MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
+
+RunTimes = dict[ExecutorProcess, list[float]]
+"""The seconds for which each of a queue's running events has run, by executor."""
+
+
+class Rebalancer:
+    """One pass over the queues of a serving pool."""
+
+    def __init__(
+        self, size: PoolSize, dispatcher: Dispatcher, members: list[ExecutorProcess], deliveries: Deliveries
+    ) -> None:
+        self._size = size
+        self._dispatcher = dispatcher
+        self._members = members
+        self._deliveries = deliveries
+
+    def run(self) -> None:
+        """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
+        busy = [queue for queue in self._dispatcher.queues if queue.waiting or self._dispatcher.held(queue)]
+        for queue, slots in self._dispatcher.expected_slots(busy).items():
+            queue.slots = slots
+            self._deliveries.adapt(queue)
+        running: dict[str, RunTimes] = {}
+        for executor in self._members:
+            if not executor.ready:
+                continue
+            for slot in executor.workload.busy():
+                running.setdefault(slot.queue.name, {}).setdefault(executor, []).append(slot.seconds)
+        for queue in busy:
+            if not queue.is_batch:
+                self._recall_if_slow(queue, running.get(queue.name, {}))
+                self._share_if_stalled(queue, running.get(queue.name, {}))
+        for queue in self._dispatcher.queues:
+            self._yield_if_full(queue)
+
+    def _recall_if_slow(self, queue: QueueState, running: RunTimes) -> None:
+        """Recalls the events that were sent ahead to an executor if they would wait there for over
+        ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue."""
+        total = self._dispatcher.bounds[queue.name].total
+        for executor, seconds in running.items():
+            slots = executor.workload.slots[queue.name]
+            ahead = executor.workload.load[queue.name] - slots
+            if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
+                mean = max(queue.timing.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
+                if mean * -(-ahead // slots) > MAX_WAIT_AHEAD:
+                    queue.timing.mean = mean  # so that they are not sent ahead again
+                    executor.send(Recall(queue.name))
+
+    def _share_if_stalled(self, queue: QueueState, running: RunTimes) -> None:
+        """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
+        everywhere = [seconds for run_times in running.values() for seconds in run_times]
+        stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
+        if stalled < prefetch.HELD_SECONDS:
+            queue.timing.stall = prefetch.HELD_SECONDS
+        elif stalled > queue.timing.stall:
+            queue.timing.stall = stalled + prefetch.HELD_SECONDS
+            queue.timing.mean = max(queue.timing.mean or 0.0, stalled)
+            self._deliveries.adapt(queue)
+            self._deliveries.share(queue, partial(self._recall, queue))
+
+    def _yield_if_full(self, queue: QueueState) -> None:
+        """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
+        queue with keys and no lines stays while one of its events runs, because no other consumer could take over
+        that key."""
+        is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
+        if is_waiting and queue.declaration.keys is not None and not queue.has_lines:
+            is_waiting = not self._dispatcher.held(queue)
+        now = time.monotonic()
+        if not is_waiting and queue not in self._deliveries.yielded:
+            queue.timing.served_at = now
+        elif now - queue.timing.served_at > prefetch.HELD_SECONDS:
+            queue.timing.served_at = now  # so the broker is asked once a second
+            self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
+
+    def _recall(self, queue: QueueState) -> None:
+        for executor in self._members:
+            workload = executor.workload
+            if executor.ready and workload.load.get(queue.name, 0) > workload.slots.get(queue.name, 0):
+                executor.send(Recall(queue.name))
