@@ -21,8 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
 from typing import Any
 
-from postroom.base.system import child_processes, container, disks, process_usage, threads
-from postroom.core.executor import executor, fork, freeing, report, slot
+from postroom.base.system import child_processes, container, disks, interruption, process_usage, threads
+from postroom.core.executor import executor, fork, freeing, report
 
 from . import blocking, programs, sockets
 from .kernel import BOOT, Kernel, current, exit_process
@@ -96,7 +96,7 @@ def install(kernel: Kernel, seed: int) -> None:
             fork: {"obstacle": lambda _: ""},
             report: {"peak": lambda: current().process.memory},
             threads: {"_thread_local": blocking.Local()},
-            slot: {"_raise_in_thread": blocking.raise_in_thread},
+            interruption: {"raise_in_thread": blocking.raise_in_thread},
         }
     )
 

@@ -117,6 +117,21 @@ def shipping(run: Run, body: str, attempts: int | None = None, parallel: bool = 
         run.step(note, "refunded", n=failed.error)
 
 
+def ship(pause: float) -> None:
+    note("begin")
+    for _ in range(round(20 / pause)):
+        time.sleep(pause)
+    note("shipped")
+
+
+@flow(timeout=1, max_attempts=2, backoff=0.1)
+async def async_shipping(run: AsyncRun, way: str, pause: float) -> None:
+    try:
+        await call_in(run, way, ship, pause)
+    except StepFailed as failed:
+        await run.step(note, "refunded", n=failed.error)
+
+
 def book(name: str) -> None:
     note("booking", n=name)
     gate({})

@@ -131,3 +131,44 @@ def test_a_direct_call_reports_its_progress_to_nobody():
     assert (export(), asyncio.run(export_async())) == (("export", 1, ()), ("export_async", 1, ()))
     with pytest.raises(LookupError, match="no job or worker is running here"):
         report()
+
+
+def locking(function):
+    @wraps(function)
+    def wrapper(pk, *args, **kwargs):
+        calls.append(pk)
+        return function(pk, *args, **kwargs)
+
+    return wrapper
+
+
+def recording(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        calls.append((args, kwargs))
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["plain", "async"])
+@pytest.mark.parametrize("place", ["above", "below"])
+def test_a_decorator_may_give_a_positional_argument_its_own_name(postroom, place, is_async):
+    pay = declare(locking, nothing, is_async) if place == "above" else declare(nothing, locking, is_async)
+    caller = flow("caller")(lambda run: run.step(pay, 9))
+    assert pay.result(pay.enqueue(7)) == 7
+    assert pay.result(*pay.enqueue_many([(8,)])) == 8
+    assert caller.result(caller.enqueue()) == 9
+    assert calls[::2] == [7, 8, 9]
+
+
+def test_a_decorator_above_gets_the_call_as_it_was_made(postroom):
+    declare(recording, nothing, is_async=False).enqueue_many([(7,), {"account": 8}])
+    postroom.drain()
+    assert calls[::2] == [((7,), {}), ((), {"account": 8})]
+
+
+def test_a_decorator_below_keeps_the_keywords_of_release_0_4(postroom):
+    declare(nothing, recording, is_async=False).enqueue(7)
+    postroom.drain()
+    assert calls[0] == ((), {"account": 7})

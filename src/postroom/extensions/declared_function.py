@@ -2,13 +2,14 @@
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Set
 from contextlib import suppress
 from contextvars import copy_context
-from functools import partial
+from functools import cached_property, partial
 from types import FrameType
 from typing import Any, Final
 
+from postroom.base.system.annotations import signature
 from postroom.extend import Queue, await_on_loop, queues_by_code
 
 from .enqueuer import Enqueuer, Payloads
@@ -60,6 +61,18 @@ class DeclaredFunction:
             return named  # type: ignore[no-any-return]
         return self.function
 
+    @cached_property
+    def needs_positions(self) -> bool:
+        """Whether the decorators must get positional arguments as such. Those below ``@job`` get all arguments by
+        their names if they can take them so, because programs for release 0.4 may rely on that."""
+        if self.outermost() is not self.function:
+            return _takes_positions(self.outermost())
+        names = signature(self.function).parameters.keys()
+        wrapper = self.function
+        while wrapper is not self._defined and _takes_keywords(wrapper, names):
+            wrapper = wrapper.__wrapped__  # type: ignore[attr-defined]
+        return wrapper is not self._defined
+
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
         """Calls the function from a synchronous worker. A plain decorator of an async function returns a coroutine,
         which runs on the workers' loop."""
@@ -85,6 +98,21 @@ def declaration_of(function: object) -> DeclaredFunction | None:
     if isinstance(declared, DeclaredFunction) and (function is declared.function or function is declared.outermost()):
         return declared
     return None
+
+
+def _takes_positions(wrapper: Callable[..., Any]) -> bool:
+    code = getattr(wrapper, "__code__", None)
+    return code is None or bool(code.co_argcount or code.co_flags & inspect.CO_VARARGS)
+
+
+def _takes_keywords(wrapper: Callable[..., Any], names: Set[str]) -> bool:
+    if not inspect.isfunction(wrapper):
+        return True
+    code = wrapper.__code__
+    required = code.co_varnames[: code.co_argcount - len(wrapper.__defaults__ or ())]
+    named = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    takes_all = bool(code.co_flags & inspect.CO_VARKEYWORDS) or names <= set(named)
+    return takes_all and names >= set(required) and not code.co_posonlyargcount
 
 
 def _frame_of(qualified_name: str) -> FrameType | None:

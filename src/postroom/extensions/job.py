@@ -11,6 +11,7 @@ from postroom.base.schedules.schedule_times import Missed, Schedule
 from postroom.base.system.annotations import name_after
 from postroom.base.system.annotations import signature as signature_of
 from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 from postroom.extend import Queue, QueueOptions, assign_queue, refuse_declaration, running
 
@@ -82,7 +83,8 @@ def job(name: Any = None, **options: Any) -> Any:
     arguments, validated against their annotations, and assigns the function to it. A key such as
     ``order_by="user_id"`` names a parameter, and each parameter of a job with a schedule needs a default.
 
-    A consumer runs the decorators above and below ``@job``, and passes the arguments by their names.
+    A consumer runs the decorators above and below ``@job``. If all of them stand below it and accept keywords,
+    they get the arguments by their names.
 
     Args:
         name: The name of the job and of its own queue, by default that of the function.
@@ -114,7 +116,7 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
         takes_ticks = is_periodic and not signature.parameters
         payload = Any if takes_ticks else payload_type(f"job {function.__qualname__}", function, signature)
         declared = DeclaredFunction(function, has_own_queue=bool(options))
-        arguments = Arguments(name, signature)
+        arguments = Arguments(name, signature, declared)
         worker = _worker(declared, arguments, is_once=bool(options.get("once")))
         own_options = {option: value for option, value in options.items() if option != "queue"}
         if (shared := options.get("queue")) is None:
@@ -162,25 +164,29 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
 def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
     """Returns the worker of a job's queue. Flows are imported only when one calls the job."""
 
-    def call_directly(**keywords: Any) -> Any:
-        return declared.outermost()(**keywords)
+    def call_directly(*args: Any, **keywords: Any) -> Any:
+        return declared.outermost()(*args, **keywords)
 
     # A coroutine would run outside the transaction of ``once``, so the executor has to refuse it.
     call = call_directly if is_once else declared.call
 
     def consume(payload: Any) -> Any:
-        if _is_step():
+        headers = _headers()
+        if h.STEP_OPTIONS in headers:
             from .flows.step_worker import run_job
 
-            return run_job(declared.function, partial(call, **arguments.keywords(payload)))
-        return call(**arguments.keywords(payload))
+            return run_job(declared.function, call, arguments, payload)
+        args, keywords = arguments.as_called(payload, headers)
+        return call(*args, **keywords)
 
     async def consume_async(payload: Any) -> Any:
-        if _is_step():
+        headers = _headers()
+        if h.STEP_OPTIONS in headers:
             from .flows.step_worker import run_job_async
 
-            return await run_job_async(declared.function, partial(declared.call_async, **arguments.keywords(payload)))
-        return await declared.call_async(**arguments.keywords(payload))
+            return await run_job_async(declared.function, declared.call_async, arguments, payload)
+        args, keywords = arguments.as_called(payload, headers)
+        return await declared.call_async(*args, **keywords)
 
     worker = consume_async if inspect.iscoroutinefunction(declared.function) else consume
     name_after(worker, declared.function)
@@ -188,6 +194,6 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
     return worker
 
 
-def _is_step() -> bool:
+def _headers() -> Headers:
     attempt = running.get()
-    return attempt is not None and h.STEP_OPTIONS in attempt.messages[0].headers
+    return {} if attempt is None else attempt.messages[0].headers

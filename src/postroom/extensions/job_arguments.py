@@ -4,6 +4,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any, Final, NotRequired, get_args
 
 import msgspec
@@ -13,16 +14,21 @@ from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import arguments_type, decoded_by_pydantic
 from postroom.base.wire.decodable import trouble
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Headers, Message
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Queue
 
+from .call_details import details_in, with_details
+from .declared_function import DeclaredFunction
 from .enqueuer import hint_for_call
 
 log = logging.getLogger("postroom")
 
 UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
 """Seconds after its publish for which a call with an unknown argument waits for newer code."""
+
+SHAPES: Final = "postroom-shapes"
+"""The field in which a flow sends the shapes of a job's arguments. It is no argument itself."""
 
 OPEN_IT_YOURSELF: Final = (
     "Only its framework resolves a marker such as Depends(…). Pass a value instead, or open a session or a client "
@@ -88,8 +94,9 @@ def check_known(name: str, parameters: frozenset[str], event: Message, clock: Ca
     during a deploy. Later it only warns, because the parameter may have been removed."""
     if h.CALL not in event.headers:
         return
-    arguments = fields_in(event.body)
-    if arguments is None or parameters.issuperset(arguments):
+    arguments = fields_in(event.body) or {}
+    arguments.pop(SHAPES, None)
+    if parameters.issuperset(arguments):
         return
     unknown = ", ".join(repr(argument) for argument in arguments if argument not in parameters)
     if clock() - event.published < UNKNOWN_ARGUMENT_TIMEOUT:
@@ -100,11 +107,12 @@ def check_known(name: str, parameters: frozenset[str], event: Message, clock: Ca
 
 
 class Arguments:
-    """Implements ``enqueuer.Payloads`` for a job, or for a flow with several parameters."""
+    """Implements ``enqueuer.Payloads`` for a ``job``, or for a flow with several parameters."""
 
-    def __init__(self, name: str, signature: inspect.Signature, kind: str = "job") -> None:
+    def __init__(self, name: str, signature: inspect.Signature, job: DeclaredFunction | None = None) -> None:
         self._name = name
-        self._what = f"{kind} {name!r}"
+        self._what = f"flow {name!r}" if job is None else f"job {name!r}"
+        self._job = job
         self._signature = signature
         self._positional: list[str] = []
         defaults = {}
@@ -143,20 +151,35 @@ class Arguments:
                 raise Bury(f"it lacks the argument {name!r}, whose default is a marker. {OPEN_IT_YOURSELF}")
         return payload if self._names else {}  # The payload of a schedule is a Tick.
 
+    def as_called(self, payload: Any, headers: Headers) -> tuple[list[Any], Mapping[str, Any]]:
+        """Returns the positional arguments and the keywords for a job's function. Raises as ``keywords`` does."""
+        keywords = self.keywords(payload)
+        details = details_in(headers)
+        if details is None:
+            return [], keywords
+        details.unset_fields(keywords)
+        remaining = dict(keywords)
+        names = takewhile(keywords.__contains__, self._positional[: details.positional])
+        return [remaining.pop(name) for name in names], remaining
+
     def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         # ``Signature.bind`` would take as long as the rest of a bulk enqueue, so it only explains a mistake.
         payload = dict(zip(self._positional, args, strict=False), **kwargs)
         if len(payload) != len(args) + len(kwargs) or not self._required <= payload.keys() <= self._names:
             self._refuse_call(args, kwargs)
-        if not _PLAIN.issuperset(map(type, payload.values())):
+        are_plain = _PLAIN.issuperset(map(type, payload.values()))
+        if not are_plain:
             self._refuse_markers(payload.items())
-        return {**self._defaults, **payload} if self._defaults else payload
+        if self._defaults:
+            payload = {**self._defaults, **payload}
+        if self._job is None:
+            return payload
+        positional = len(args) if self._job.needs_positions else 0
+        return payload if are_plain and not positional else with_details(payload, positional)
 
     def of_item(self, item: Any) -> dict[str, Any]:
         if type(item) is dict and self._required <= item.keys() <= self._names and not self._defaults:
-            if not _PLAIN.issuperset(map(type, item.values())):
-                self._refuse_markers(item.items())
-            return item
+            return item if _PLAIN.issuperset(map(type, item.values())) else self.of_call((), item)
         if isinstance(item, tuple):
             return self.of_call(item, {})
         if isinstance(item, Mapping) and all(isinstance(name, str) for name in item):

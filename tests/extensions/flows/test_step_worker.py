@@ -275,3 +275,29 @@ def test_an_interrupted_step_that_goes_on_is_killed_before_the_compensation(simu
     assert trip.cancel(flow_id, running=True)
     simulated.until(lambda: simulated.effects("undone"))
     assert simulated.effects("undone")[0]["at"] > simulated.effects("begin")[0]["at"] + 5
+
+
+@pytest.mark.parametrize("way", ["step", "each", "job"])
+def test_a_cancellation_can_interrupt_any_step(simulated, way):
+    trip = importlib.import_module(APP).trip
+    flow_id = trip.enqueue(way)
+    simulated.consumer("--queue", "trip", "--queue", "book_as_job", "--threads", "4", app=APP)
+    simulated.until(lambda: simulated.ns("booking"))
+    assert trip.cancel(flow_id, running=True)
+    simulated.until(lambda: simulated.effects("undone"), 10)
+    simulated.open_gate()
+    simulated.until(lambda: trip.status(flow_id).outcome == "cancelled")
+    assert (simulated.ns("booking"), simulated.ns("booked")) == (["flight"], [])
+    assert not simulated.dead("book_as_job") + simulated.dead("trip.steps")
+
+
+@pytest.mark.parametrize("pause", [0.1, 4, 20], ids=["interrupted", "late", "killed"])
+@pytest.mark.parametrize("way", ["step", "each"])
+def test_a_plain_step_of_an_async_flow_does_not_outlive_its_timeout(simulated, way, pause):
+    importlib.import_module(APP).async_shipping.enqueue(way, pause)
+    simulated.consumer("--queue", "async_shipping", app=APP)
+    simulated.until(lambda: simulated.ns("refunded"), 120)
+    time.sleep(25)
+    assert (len(simulated.effects("begin")), simulated.ns("refunded")) == (2, ["TimeLimitReached"])
+    assert not simulated.effects("shipped")
+    assert gaps(simulated)[0] >= min(pause, 8)

@@ -22,6 +22,7 @@ PRIORITY: Final = "postroom-priority"  # -2 to 2; absent means 1 for an urgent e
 TIMEOUT: Final = "postroom-timeout"  # seconds: the soft time limit, in the place of its queue's
 HARD_TIMEOUT: Final = "postroom-hard-timeout"  # seconds of run time after which its executor is killed
 CALL: Final = "postroom-call"  # True: ``enqueue`` has published it, and the payload has arguments by their names
+CALL_DETAILS: Final = "postroom-call-details"  # JSON: what the payload does not say about the call
 VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many failed attempts count towards max_attempts
 RETRIES: Final = "postroom-retries"  # how often its worker has raised a Retry that counts as no attempt

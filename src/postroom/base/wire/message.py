@@ -8,7 +8,7 @@ import math
 import os
 import time
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -34,6 +34,14 @@ MAX_DELAY: Final = 365 * 86400.0
 """The longest delay, expiry and time limit of an event, in seconds."""
 
 RESERVED: Final = ("CC", "BCC")  # RabbitMQ reads them as lists of further queues
+
+
+class PayloadWithHeaders(dict[str, Any]):
+    """A payload that adds some of Postroom's own headers to its event."""
+
+    def __init__(self, payload: Mapping[str, Any], headers: Headers) -> None:
+        super().__init__(payload)
+        self.headers = headers
 
 
 class Message(Struct, gc=False):

@@ -103,7 +103,7 @@ class ValueType:
 
     def __init__(self, annotation: Any) -> None:
         self.annotation = annotation
-        self._is_vague = _is_vague(annotation)
+        self._is_vague = is_vague(annotation)
         self._codec: Codec[dict[str, Any]] = Codec(arguments_type(name_of(annotation), {"result": annotation}))
         self.has_secrets = self._codec.has_secrets
         by_pydantic = decoded_by_pydantic(self._codec.type)
@@ -171,11 +171,11 @@ class UncheckedType(ValueType):
             return data
 
 
-def _is_vague(annotation: Any) -> bool:
+def is_vague(annotation: Any) -> bool:
     """Returns whether an annotation leaves the values open, as ``dict[str, Any]`` and ``list | None`` do."""
     inside = [each for each in get_args(annotation) if each not in (str, type(None))]
     is_container = get_origin(annotation) in (dict, list, Union, UnionType)
-    return annotation in _VAGUE or (is_container and bool(inside) and all(map(_is_vague, inside)))
+    return annotation in _VAGUE or (is_container and bool(inside) and all(map(is_vague, inside)))
 
 
 ANY: Final = ValueType(Any)

@@ -17,6 +17,7 @@ from postroom.base.policy.verdict import Ack, Bury, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.printable import json_line, safe
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
@@ -54,6 +55,7 @@ class Log:
         self._prints = prints
         self._tracebacks: OrderedDict[tuple[str, int], float] = OrderedDict()  # when each kind was last written
         self._history: Recorder | None = None
+        self._suspended: Delivery | None = None  # the latest event whose flow has only begun to wait
 
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
         """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
@@ -83,23 +85,30 @@ class Log:
         if not self._writes_consumed:
             return
         took = "" if seconds is None else f" in {duration(seconds)}"
+        is_suspension = len(events) == 1 and events[0] is self._suspended
+        outcome = f"suspended{took}" if is_suspension else f"succeeded{took}"
         for event in events:
-            self._write(logging.DEBUG, event, "succeeded%s", took)
+            self._write(logging.DEBUG, event, "%s", outcome)
         if self._prints:
             # The events are done even if printing fails: the terminal or pipe may be closed, or the disk full.
             with suppress(OSError):
-                sys.stdout.write("".join(f"{self._success_line(event, took)}\n" for event in events))
+                sys.stdout.write("".join(f"{self._success_line(event, outcome)}\n" for event in events))
                 sys.stdout.flush()
 
-    def _success_line(self, event: Delivery, took: str) -> str:
+    def _success_line(self, event: Delivery, outcome: str) -> str:
         if not self._as_json:
-            return f"{safe(name(event))} succeeded{took}"
-        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(event)} succeeded{took}"}
+            return f"{safe(name(event))} {outcome}"
+        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(event)} {outcome}"}
         return json_line(fields | {"queue": event.queue, "event": event.message.id})
 
     def steps(self, event: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
         """Takes the report of an attempt whose outcome is logged next. Each caught failure is logged, counted and
         recorded as a failed attempt. If the event ``is_done``, the last of them stands for its outcome."""
+        if is_done and not report.caught:
+            if h.STEP_OPTIONS in event.message.headers:  # In its own queue, the job has succeeded like any other.
+                return
+            if report.step and not report.ending and not event.queue.endswith(STEPS_SUFFIX):
+                self._suspended = event
         if report.ending == "done":
             self.metrics.flow_ended(event.queue, report.failed_steps)
         for failure in report.caught:

@@ -1,10 +1,10 @@
 """Tracks one running event of an executor, and enforces its soft time limit."""
 
-import ctypes
 import threading
 from collections.abc import Callable
 
 from postroom.base.signals import EventCancelled, ShuttingDown, TimeLimitReached
+from postroom.base.system.interruption import raise_in_thread
 from postroom.core.runtime import statements
 
 from . import stack
@@ -76,7 +76,7 @@ class Slot:
             self._armed = False
         if self._fired is not None and self._thread != threading.main_thread().ident:
             # The exception may still be on its way to this thread: cancel it.
-            _raise_in_thread(self._thread, None)
+            raise_in_thread(self._thread, None)
         return self._fired
 
     def interruption(self) -> BaseException | None:
@@ -138,13 +138,5 @@ class Slot:
             self.statements.cancel_and_wait()
             raise self._fired
         # In this order, so that the worker gets our exception instead of the database's.
-        _raise_in_thread(self._thread, type(self._fired))
+        raise_in_thread(self._thread, type(self._fired))
         self.statements.cancel()
-
-
-def _raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
-    """Raises ``error`` at the thread's next bytecode. None cancels what has not been raised yet.
-    (https://docs.python.org/3/c-api/init.html#c.PyThreadState_SetAsyncExc)"""
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(
-        ctypes.c_ulong(thread), None if error is None else ctypes.py_object(error)
-    )

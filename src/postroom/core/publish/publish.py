@@ -13,6 +13,7 @@ from postroom.base.wire.message import (
     Header,
     Headers,
     Message,
+    PayloadWithHeaders,
     bounded_key,
     check_headers,
     check_id,
@@ -227,6 +228,8 @@ def new_message(
 def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: Headers) -> Message:
     """Returns the message for a new event. Raises WrongPayload, and PostroomError for an invalid id."""
     body = queue.encode(payload)
+    if type(payload) is PayloadWithHeaders:
+        headers = headers | payload.headers
     if event_id is None:
         event_id = new_id()
     else:
@@ -239,14 +242,18 @@ def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: H
 def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) -> list[Message]:
     if not isinstance(payloads, Iterable):
         raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
-    bodies = [queue.encode(payload) for payload in payloads]
-    now, common = time.time(), _with_parent(queue, None, common)
-    ids = new_ids(len(bodies))
+    common = _with_parent(queue, None, common)
+    encoded = [
+        (queue.encode(payload), common | payload.headers if type(payload) is PayloadWithHeaders else common.copy())
+        for payload in payloads
+    ]
+    now = time.time()
+    ids = new_ids(len(encoded))
     if job := _job_of(queue, common):
         ids = [id_for_job(job, each) for each in ids]
     return [
-        Message(event_id, body, with_key(queue, body, common.copy()), now)
-        for event_id, body in zip(ids, bodies, strict=True)
+        Message(event_id, body, with_key(queue, body, headers), now)
+        for event_id, (body, headers) in zip(ids, encoded, strict=True)
     ]
 
 

@@ -19,7 +19,7 @@ class NamedArguments(Arguments):
     """The arguments of a flow with several parameters."""
 
     def __init__(self, name: str, signature: inspect.Signature) -> None:
-        super().__init__(name, signature, "flow")
+        super().__init__(name, signature)
         self._first = next(iter(signature.parameters))
 
     def adapt(self, event: Message, clock: Callable[[], float]) -> bytes:

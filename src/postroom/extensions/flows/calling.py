@@ -2,17 +2,19 @@
 
 import os
 import sys
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from functools import cache
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
+from postroom.base.system.interruption import raise_in_thread
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
-from postroom.extend import Attempt, StatementScope, current, running
+from postroom.extend import Attempt, StatementScope, current, current_attempt, running
 
 if TYPE_CHECKING:
     import asyncio
@@ -115,22 +117,60 @@ async def call_in_thread(act: Callable[[], T]) -> T:
     raise timeouts[0]
 
 
-async def call_step_in_thread(attempt: Attempt, act: Callable[[], T]) -> T:
-    """Calls a plain step like ``call_in_thread``. A thread cannot be interrupted, so if the event is cancelled, this
-    waits for the step's end. Otherwise the compensation could overtake it."""
+class PlainStep(Generic[T]):
+    """The call of a plain step in an async flow. One thread runs it, and the flow's task can stop it."""
+
+    def __init__(self, act: Callable[[], T]) -> None:
+        self._act = act
+        self._lock = new_lock()
+        self._thread: int | None = None
+        self._is_stopped = False
+
+    def run(self) -> T:
+        try:
+            try:
+                with self._lock:
+                    if self._is_stopped:
+                        raise PostroomError(_CANCELLED)
+                    self._thread = threading.get_ident()
+                return self._act()
+            finally:
+                self._leave()
+        finally:
+            self._leave()  # The interruption may have hit the first call.
+
+    def _leave(self) -> None:
+        with self._lock:
+            if self._is_stopped and self._thread is not None:
+                raise_in_thread(self._thread, None)
+            self._thread = None
+
+    async def stop(self) -> None:
+        """Interrupts the step as a time limit does, and waits for its end, so that neither its retry nor the
+        compensation overtakes it. If it is stuck in a blocking call, the consumer kills it at the hard limit."""
+        import asyncio
+
+        reason = current_attempt().interruption()
+        with self._lock:
+            self._is_stopped = True
+            if self._thread is not None:
+                raise_in_thread(self._thread, TimeLimitReached if reason is None else type(reason))
+        if (statements := StatementScope.current()) is not None:
+            statements.cancel()
+        while self._thread is not None:
+            with suppress(asyncio.CancelledError):  # The consumer's own time limit follows that of the step.
+                await asyncio.sleep(POLL_INTERVAL)
+
+
+async def call_step_in_thread(act: Callable[[], T]) -> T:
+    """Calls a plain step like ``call_in_thread``, and stops it if the task is cancelled."""
     import asyncio
 
-    is_running = new_lock()
-
-    def call() -> T:
-        with is_running:
-            return act()
-
+    step = PlainStep(act)
     try:
-        return await call_in_thread(call)
+        return await call_in_thread(step.run)
     except asyncio.CancelledError:
-        while isinstance(attempt.interruption(), EventCancelled) and is_running.locked():
-            await asyncio.sleep(POLL_INTERVAL)
+        await step.stop()
         raise
 
 
@@ -173,27 +213,27 @@ async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: fl
     counts towards its ``max_attempts``."""
     import asyncio
 
-    with StatementScope() as its:
+    with StatementScope() as statements:
         try:
-            return await (act() if limit is None else _within(attempt, act, limit, its))
+            return await (act() if limit is None else _within(attempt, act, limit, statements))
         except asyncio.CancelledError as error:
             why = attempt.interruption()
             if isinstance(why, EventCancelled):
                 raise
-            its.cancel()
+            statements.cancel()
             raise why or PostroomError(_CANCELLED) from error
 
 
-async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, its: StatementScope) -> T:
-    """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step and the statements in the
-    scope ``its``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
+async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, statements: StatementScope) -> T:
+    """Awaits ``act()``, and returns its result. After ``limit`` seconds it cancels the step and its
+    ``statements``, and raises TimeLimitReached. The consumer's own limit follows if the step goes on."""
     import asyncio
 
     attempt.restart_time_limit(limit + TIME_LIMIT_MARGIN)
     try:
         # The timer is not that of ``timeout``, because a cancelled step may wait for its statement before it ends.
         async with asyncio.timeout(None) as timeout:
-            timer = asyncio.get_running_loop().call_later(limit, _expire, timeout, its)
+            timer = asyncio.get_running_loop().call_later(limit, _expire, timeout, statements)
             try:
                 return await act()
             finally:
@@ -204,8 +244,8 @@ async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: floa
         raise TimeLimitReached(f"over its limit of {limit:g} s") from error.__cause__
 
 
-def _expire(timeout: "asyncio.Timeout", its: StatementScope) -> None:
+def _expire(timeout: "asyncio.Timeout", statements: StatementScope) -> None:
     import asyncio
 
     timeout.reschedule(0)
-    asyncio.get_running_loop().call_soon(its.cancel)  # after the task is cancelled, and before it goes on
+    asyncio.get_running_loop().call_soon(statements.cancel)  # after the task is cancelled, and before it goes on

@@ -7,7 +7,7 @@ objects become dicts. A step on a ``Queue`` returns plain JSON, and so does a ``
 import dis
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -20,9 +20,10 @@ import msgspec
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
 from postroom.base.wire.reply import encoded
-from postroom.base.wire.values import ANY, UncheckedType, ValueType, restored
+from postroom.base.wire.values import ANY, UncheckedType, ValueType, is_vague, restored, shape_of
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
+from postroom.extensions.job_arguments import SHAPES, fields_in
 
 LAMBDA: Final = "<lambda>"
 _MISSING: Final = object()
@@ -217,6 +218,31 @@ def typed(
             its = _type(function, name)
             bound.arguments[name] = value if its is ANY else its.decode(*ANY.encode(value, sys.maxsize))
     return bound
+
+
+def with_shapes(job: Callable[..., Any], payload: Mapping[str, Any], body: bytes) -> bytes:
+    """Returns the body of a job's call with the shapes of the arguments whose annotations leave their types open. So
+    they arrive as in any other step."""
+    shapes = {name: shape_of(value) for name, value in payload.items() if _is_vague(job, name)}
+    shapes = {name: shape for name, shape in shapes.items() if shape is not None}
+    return msgspec.json.encode({**(fields_in(body) or {}), SHAPES: shapes}) if shapes else body
+
+
+def with_shapes_restored(job: Callable[..., Any], payload: Any, body: bytes) -> Any:
+    """Reverses ``with_shapes``, except for an argument that a deploy has since annotated or upgraded."""
+    fields = fields_in(body) or {}
+    if SHAPES not in fields:
+        return payload
+    arguments = dict(payload)
+    for name, shape in msgspec.json.decode(fields[SHAPES]).items():
+        if name in arguments and _is_vague(job, name) and arguments[name] == ANY.decode(bytes(fields[name]), ""):
+            arguments[name] = restored(arguments[name], shape)
+    return arguments
+
+
+@lru_cache(1000)
+def _is_vague(function: Callable[..., Any], name: str) -> bool:
+    return is_vague(type_hint(function, name))
 
 
 def with_secrets(

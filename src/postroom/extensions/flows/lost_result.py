@@ -102,7 +102,7 @@ class LostResult:
     def _refuse(self, *arguments: object) -> NoReturn:
         raise DeclarationError(
             f"step {self._step!r} is done, but its result cannot be used: {self._problem}. Correct the step, and "
-            "run it again with rewind_flow"
+            "run it again with rewind_flow, which repeats its effects"
         )
 
 

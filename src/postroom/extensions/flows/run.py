@@ -336,7 +336,7 @@ class AsyncRun(_Operations):
         async def call() -> tuple[bytes, str]:
             if once:
                 return await in_async_transaction(partial(execution.run_once, step), act)
-            value = act() if is_async(act.func) else await call_step_in_thread(current_attempt(), act)
+            value = act() if is_async(act.func) else await call_step_in_thread(act)
             # A lambda, or an async function behind a decorator, returns what is to be awaited.
             return execution.encode(step, await value if inspect.isawaitable(value) else value)
 

@@ -1,10 +1,12 @@
-"""Finds out whether items of an abandoned parallel step still run, so that a cancelled flow can wait for them.
+"""Finds out whether items of an abandoned parallel step still run, so that a cancelled flow can wait for them or
+interrupt them.
 
 No item starts once its step is abandoned. Those that have started store nothing, so the consumers are asked.
 """
 
 import time
 from collections.abc import Collection
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -12,7 +14,7 @@ import msgspec
 from postroom.base.policy.report import MAX_RUNNING, WorkerReport
 from postroom.base.signals import Retry
 from postroom.base.wire.step_key import ID_PREFIX
-from postroom.extend import Broker, MissingQueue
+from postroom.extend import Broker, Cancelling, MissingQueue
 from postroom.extensions.results.results import Results, Row
 from postroom.extensions.results.states import StepState
 
@@ -39,20 +41,37 @@ def wait_for_items(store: FlowStore, flow: str, step: str, queues: Collection[st
         raise Retry(f"the flow is cancelled, and compensates when step {step!r} has ended", after=delay)
 
 
+def interrupt_items(store: FlowStore, flow: str, step: str, queues: Collection[str]) -> None:
+    """Abandons a parallel step, and interrupts those of its items that run in one of the ``queues``."""
+    store.abandon(flow, step)
+    row = store.results.one(flow, step)
+    if row is None:
+        return
+    prefix = _prefix(row)
+    for report in store.call(partial(_reports, store.broker, queues)):
+        for running in report.running:
+            if running.event.startswith(prefix):
+                store.call(partial(store.broker.cancel_in_hand, report.queue, running.event, Cancelling.ANY))
+
+
 def _has_live_children(store: FlowStore, step: Row) -> bool:
     queues = details_in(step.source).child_queues
     return any(Results(store.results.table, queue).has_live_flow(_prefix(step)) for queue in queues)
 
 
 def _is_running(broker: Broker, queues: Collection[str], step: Row, waited: float) -> bool:
+    prefix = _prefix(step)
+    return any(_may_run(report, prefix, waited) for report in _reports(broker, queues))
+
+
+def _reports(broker: Broker, queues: Collection[str]) -> list[WorkerReport]:
     consumers = {}
     for queue in queues:
         try:
             consumers[queue] = broker.figures(queue).consumers
         except MissingQueue:
             continue
-    prefix = _prefix(step)
-    return any(_may_run(report, prefix, waited) for report in broker.reports(consumers, ANSWER_TIMEOUT, True))
+    return broker.reports(consumers, ANSWER_TIMEOUT, True)
 
 
 def _may_run(report: WorkerReport, prefix: str, waited: float) -> bool:

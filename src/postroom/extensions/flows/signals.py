@@ -31,6 +31,7 @@ from .functions import as_json
 from .machine import Action, Cancel
 from .messages import Cancellation, Notification, Signal, Timeout, Timer, message_for
 from .record import NOTIFIED, Stored
+from .running_steps import interrupt_items
 from .store import FlowStore, seconds_until
 
 MAX_NAME_LENGTH: Final = 128
@@ -230,11 +231,21 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
                 stored = store.load(flow)
                 take_over = None if stored is None else stored.record.lease
     stored, action = store.apply(flow, stored, Cancel(request, take_over, signal.child))
+    if stored is not None and signal.running:
+        _interrupt_parallel_step(store, flow, stored)
     if stored is not None and action is Action.ARM:
         store.arm(flow, stored)
     elif stored is not None and stored.state is FlowState.RUNNING and stored.record.event is None:
         store.make_due(flow)  # release 0.2 has left it waiting for a retry
     return None if stored is None or stored.state in ENDED else stored
+
+
+def _interrupt_parallel_step(store: FlowStore, flow: str, stored: Stored) -> None:
+    """Interrupts the functions and jobs for which a cancelled flow waits. Its child flows get signals instead."""
+    suspension = stored.record.suspension
+    if suspension.items and stored.record.cancelled_at == suspension.operation:
+        queues = [queue for queue in current().registry.assignments if not has_flow(queue)]
+        interrupt_items(store, flow, suspension.operation, queues)
 
 
 def _keeps_running(store: FlowStore, flow: str) -> bool:

@@ -21,14 +21,15 @@ from postroom.base.wire.steps import StepFailure, StepReport
 from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, DeclarationError
 from postroom.extend import Attempt, Queue, broker, current, current_attempt
+from postroom.extensions.job_arguments import Arguments
 from postroom.extensions.results.states import StepState
 
 from . import lost_result
-from .calling import call_in_thread, call_step, idempotent, idempotent_async
+from .calling import call_in_thread, call_step, call_step_in_thread, idempotent, idempotent_async
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
 from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
-from .functions import function_at, is_async, location_of, result_type, typed
+from .functions import function_at, is_async, location_of, result_type, typed, with_shapes_restored
 from .item_rows import ItemRows
 from .messages import Call, JobCall
 from .store import FlowStore
@@ -82,7 +83,7 @@ class StepWorker(Struct):
             async def call() -> Encoded:
                 if self.once:
                     return await in_async_transaction(partial(self._in_transaction, function), act)
-                value = act() if is_async(act.func) else await call_in_thread(act)
+                value = act() if is_async(act.func) else await call_step_in_thread(act)
                 return self._store(function, await value if inspect.isawaitable(value) else value)
 
             async with idempotent_async(lambda: self.event.id):
@@ -140,14 +141,26 @@ def _prepare(attempt: Attempt, call: Call) -> Prepared:
     return function, partial(function, *bound.args, **bound.kwargs)
 
 
-def run_job(function: Callable[..., Any], act: "partial[Any]") -> Finished | Failure:
-    """Runs the current event, a call of this job, as the step of a flow."""
-    return _for_job(function).run(lambda: (function, act))
+def run_job(
+    function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
+) -> Finished | Failure:
+    """Runs the current event, a call of the job ``function``, as the step of a flow. ``call`` runs its decorators."""
+    return _for_job(function).run(partial(_prepare_job, function, call, arguments, payload))
 
 
-async def run_job_async(function: Callable[..., Any], act: "partial[Any]") -> Finished | Failure:
+async def run_job_async(
+    function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
+) -> Finished | Failure:
     """Does what ``run_job`` does, for an async job."""
-    return await _for_job(function).run_async(lambda: (function, act), None)
+    return await _for_job(function).run_async(partial(_prepare_job, function, call, arguments, payload), None)
+
+
+def _prepare_job(
+    function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
+) -> Prepared:
+    event = current_attempt().messages[0]
+    args, keywords = arguments.as_called(with_shapes_restored(function, payload, event.body), event.headers)
+    return function, partial(call, *args, **keywords)
 
 
 def _for_job(function: Callable[..., Any]) -> StepWorker:

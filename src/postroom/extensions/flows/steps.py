@@ -28,7 +28,16 @@ from postroom.extensions.results.retrying import retry_while_unavailable
 from .definition import Definition, StepOptions
 from .exactly_once import check_step
 from .fingerprint import Source
-from .functions import as_json, location_of, name_of, reference, result_type, result_type_of_worker, with_secrets
+from .functions import (
+    as_json,
+    location_of,
+    name_of,
+    reference,
+    result_type,
+    result_type_of_worker,
+    with_secrets,
+    with_shapes,
+)
 from .messages import Call, JobCall
 from .signals import has_flow
 from .step_call import StepCall
@@ -115,6 +124,8 @@ class Items(Struct):
                     headers = headers | self._job_headers(payload.once)
                 queue, payload = job.queue, job.payload_of(tuple(payload.args), payload.kwargs)
             message = new_message(queue, payload, "unpublished", priority=h.priority(own_headers), headers=headers)
+            if job is not None and not job.is_flow:
+                message.body = with_shapes(job.function, payload, message.body)
             if job is None and h.FAIR_KEY in own_headers:
                 message.headers[h.FAIR_KEY] = own_headers[h.FAIR_KEY]
             events.append((queue.name, message))

@@ -1,0 +1,55 @@
+"""What the JSON of a job's arguments does not say about its call. It travels in a header, so that the payload keeps
+its released form."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import is_pydantic
+from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, PayloadWithHeaders
+
+MAX_MODEL_DEPTH: Final = 5
+
+
+class CallDetails(Struct, frozen=True, omit_defaults=True):
+    positional: int = 0
+    """How many arguments the job's decorators get by position."""
+    unset: dict[str, list[str]] = {}
+    """The fields that a pydantic model was not given, by the model's dotted path."""
+
+    def unset_fields(self, arguments: Mapping[str, Any]) -> None:
+        """Makes the decoded models forget these fields, as ``model_dump(exclude_unset=True)`` expects."""
+        for path, model in _models_in(arguments.items()):
+            model.model_fields_set.difference_update(self.unset.get(path, ()))
+
+
+_decode: Final = msgspec.json.Decoder(CallDetails).decode
+
+
+def with_details(arguments: dict[str, Any], positional: int) -> dict[str, Any]:
+    """Returns the payload for these arguments, with the header if the call needs one."""
+    unset = {}
+    for path, model in _models_in(arguments.items()):
+        if names := sorted(type(model).model_fields.keys() - model.model_fields_set):
+            unset[path] = names
+    if not positional and not unset:
+        return arguments
+    header = msgspec.json.encode(CallDetails(positional, unset))
+    if len(header) > MAX_HEADER_TEXT_BYTES:  # Hundreds of fields are unset. They arrive as set.
+        header = msgspec.json.encode(CallDetails(positional))
+    return PayloadWithHeaders(arguments, {h.CALL_DETAILS: header.decode()})
+
+
+def details_in(headers: Headers) -> CallDetails | None:
+    return _decode(h.text(headers, h.CALL_DETAILS)) if h.CALL_DETAILS in headers else None
+
+
+def _models_in(values: Iterable[tuple[str, Any]], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yields the models among these named values and in their fields, each after its path."""
+    for name, value in values:
+        if is_pydantic(type(value)) and prefix.count(".") < MAX_MODEL_DEPTH:
+            yield prefix + name, value
+            yield from _models_in(vars(value).items(), f"{prefix}{name}.")
