@@ -73,7 +73,7 @@ class Enqueuer(Generic[P]):
             vars(function).setdefault(method, partial(_refuse_method, function.__name__, method))
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Publishes a call, and returns the event's id. Raises the errors of ``queue_json_publish``.
+        """Enqueues a call, and returns the job's id. Raises the errors of ``queue_json_publish``.
 
         Args:
             *args: The function's positional arguments.
@@ -87,7 +87,7 @@ class Enqueuer(Generic[P]):
 
     @coroutine_function
     def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
-        """Publishes like ``enqueue``, from async code."""
+        """Works like ``enqueue``, from async code."""
 
         async def publish() -> str:
             payload = self._payloads.of_call(args, kwargs)
@@ -96,7 +96,7 @@ class Enqueuer(Generic[P]):
         return in_callers_transaction(publish, self._options, f"{self._name}.aenqueue")
 
     def enqueue_many(self, calls: Iterable[Any], /) -> list[str]:
-        """Publishes many calls in order, and returns their ids. Raises the errors of ``queue_json_publish_many``.
+        """Enqueues many calls in order, and returns their ids. Raises the errors of ``queue_json_publish_many``.
 
         Args:
             calls: For a job, a dict or a tuple of arguments for each call. For a flow, the payloads.
@@ -106,7 +106,7 @@ class Enqueuer(Generic[P]):
 
     @coroutine_function
     def aenqueue_many(self, calls: Iterable[Any], /) -> Coroutine[Any, Any, list[str]]:
-        """Publishes like ``enqueue_many``, from async code."""
+        """Works like ``enqueue_many``, from async code."""
 
         async def publish() -> list[str]:
             options = self._without_using(self._options_for_many())

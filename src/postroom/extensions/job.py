@@ -76,7 +76,7 @@ def job(function: Callable[P, R], /) -> Job[P, R]: ...
 @overload
 def job(name: str | None = None, **options: Unpack[JobOptions]) -> _Decorator: ...
 def job(name: Any = None, **options: Any) -> Any:
-    """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` publishes its arguments, and a worker
+    """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` stores its arguments, and a worker
     process calls it with them. The function may be async, and gets the methods of ``Job``.
 
     Write ``@job``, or ``@job(…)`` with options. This declares a queue whose payload is a JSON object of the

@@ -55,7 +55,7 @@ class Observer:
             setattr(self._function, method, getattr(self, method))
 
     def status(self, event_id: str) -> "EventStatus":
-        """Returns where the event is, and what became of it, as ``event_status`` does."""
+        """Returns where the job is, and what became of it, as ``event_status`` does."""
         from .event_status import event_status
 
         refuse_on_a_loop(f"{self._name}.status", "astatus")
@@ -68,7 +68,7 @@ class Observer:
         return await aevent_status(self._queue, event_id)
 
     def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
-        """Cancels the event, as ``cancel_event`` does."""
+        """Cancels the job, as ``cancel_event`` does."""
         refuse_async(f"{self._name}.cancel", "acancel", connection)
         return cancel_event(self._queue, event_id, running=running, connection=connection)
 
@@ -78,8 +78,8 @@ class Observer:
         return await acancel_event(self._queue, event_id, running=running, connection=connection)
 
     def output(self, event_id: str, after: str | None = None) -> "Output":
-        """Returns what the event passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
-        loop waits for new chunks, and ends when the event has succeeded. In a test with ``postroom.testing``, it
+        """Returns what the job passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
+        loop waits for new chunks, and ends when the job has succeeded. In a test with ``postroom.testing``, it
         runs the workers instead of waiting.
 
         Args:
@@ -87,8 +87,8 @@ class Observer:
             after: The ``position`` of the last chunk that you have. Without it, the output is read from its start.
 
         Raises:
-            JobFailed: After the last chunk, if the event is a dead letter, or was cancelled, dropped or has expired.
-            ResultTimeout: After 30 seconds, if there is no such event or its output has expired.
+            JobFailed: After the last chunk, if the job is a dead letter, or was cancelled, dropped or has expired.
+            ResultTimeout: After 30 seconds, if there is no such job or its output has expired.
             PostroomError: The job has no ``keep_results``, or ``after`` is no position.
         """
         from .output_reader import Output
@@ -96,7 +96,7 @@ class Observer:
         return Output(self._queue, self._function, event_id, after)
 
     def result(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
-        """Waits until the event has ended, also through its retries. Returns what the function has returned, as the
+        """Waits until the job has ended, also through its retries. Returns what the function has returned, as the
         type of its return annotation. In a test with ``postroom.testing``, it runs the workers instead of waiting.
 
         It polls one row at growing intervals, from 20 ms to 1 s.
@@ -106,8 +106,8 @@ class Observer:
             timeout: How long to wait.
 
         Raises:
-            JobFailed: The event is a dead letter, or was cancelled, dropped or has expired.
-            ResultTimeout: The timeout is over. The event may still run.
+            JobFailed: The job is a dead letter, or was cancelled, dropped or has expired.
+            ResultTimeout: The timeout is over. The job may still run.
             BrokerError: The broker is unavailable at the timeout.
             PostroomError: The job has no ``keep_results``, the caller's own transaction holds the event, or a worker
                 would wait for its own queue. Also raised if the result was too large to keep, or does not fit the
@@ -121,7 +121,7 @@ class Observer:
     @joins_at_call
     async def aresult(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits like ``result``, but occupies no thread between its queries. Cancel it to stop waiting, which does
-        not cancel the event."""
+        not cancel the job."""
         from .result_wait import ResultWait
 
         return await ResultWait(self._queue, self._function, event_id, timeout).wait_async()
