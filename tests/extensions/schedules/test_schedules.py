@@ -1,7 +1,9 @@
 """Schedules that are set at run time."""
 
 import asyncio
+import importlib
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -18,6 +20,8 @@ from testbed.written import whole_lines
 from tests.extensions.conftest import SAAS
 
 pytestmark = pytest.mark.usefixtures("own_registry")
+
+SCHEDULED = "tests.apps.user_schedules"
 
 
 @pytest.fixture
@@ -199,3 +203,43 @@ def test_two_consumers_run_each_time_once_and_a_rollback_sets_nothing(anywhere, 
     assert command.wait() == 0
     listed = json.loads(anywhere.log(command))
     assert (listed["name"], listed["queue"], listed["next"]) == ("committed", "report", None)
+
+
+def test_the_masked_arguments_of_get_cannot_replace_a_secret(postroom, schedules, monkeypatch):
+    monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", Fernet.generate_key().decode())
+
+    @job
+    def sync(token: Secret) -> None: ...
+
+    schedules.set("sync", sync, {"token": "blue"}, every="1h")
+    postroom.drain()
+    with pytest.raises(WrongPayload, match="pass the secret itself"):
+        schedules.set("sync", sync, schedules.get("sync").arguments, every="2h")
+
+
+@pytest.mark.parametrize(("name", "others"), [("plain", 0), ("fair", 0), ("ordered", 0), ("ordered", 1)])
+def test_runs_neither_overlap_nor_pile_up(simulated, name, others):
+    app = importlib.import_module(SCHEDULED)
+    app.JOBS[name].enqueue_many([(7,)] * others)
+    app.schedules.set("sync-7", app.JOBS[name], {"customer": 7}, every="10s")
+    for _ in range(2):
+        simulated.consumer("--all", "--threads", "8", app=SCHEDULED)
+    time.sleep(70)
+    figures = broker().figures(name)
+    assert (len(simulated.ns("begin")), figures.ready + figures.in_hand) == (1, 1 + others)
+    simulated.open_gate()
+    simulated.until(lambda: len(simulated.ns("begin")) >= 4, 40)
+
+
+def test_a_sweep_from_before_a_deploy_does_not_overtake_a_deletion(simulated):
+    app = importlib.import_module(SCHEDULED)
+    simulated.open_gate()
+    for customer in (7, 8):
+        app.schedules.set(f"sync-{customer}", app.JOBS["plain"], {"customer": customer}, every="10m")
+    assert simulated.consumer("--all", "--until-empty", app=SCHEDULED).wait() == 0
+    queue_json_publish(SCHEDULES, ScheduleEvent("sweep"))
+    app.schedules.delete("sync-7")
+    time.sleep(600)
+    simulated.consumer("--all", app=SCHEDULED)
+    time.sleep(10)
+    assert simulated.ns("begin") == [8]

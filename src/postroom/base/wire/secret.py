@@ -147,3 +147,8 @@ class _MaskedValue:
 def is_masked(secret: Any) -> bool:
     """Returns whether ``guard_masked`` has found that this secret has lost its value."""
     return isinstance(secret.get_secret_value, _MaskedValue)
+
+
+def is_only_mask(secret: Any) -> bool:
+    """Returns whether a secret was made from the asterisks that people see in its place."""
+    return is_masked(secret) or secret.get_secret_value() == MASK

@@ -7,9 +7,10 @@ from typing import Any, Final
 from postroom.base.schedules.schedule_times import Missed, Schedule, schedule_of
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import parse, to_json
-from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.encryption import has_key, masked_json
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.response import ResponseStruct
+from postroom.base.wire.secret import SET_A_KEY, is_only_mask, secrets_in
 from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import (
@@ -201,7 +202,11 @@ def _set_event(
     if not isinstance(arguments, Mapping | None):
         raise WrongPayload(f"schedule {name!r} takes a dict of the job's arguments, not {type(arguments).__name__}")
     queue, times = declared.queue, schedule_of(every, missed)
-    payload = parse(queue.encode(declared.payload_of((), arguments or {})))
+    body = queue.encode(declared.payload_of((), arguments or {}))
+    if any(map(is_only_mask, secrets_in(queue.codec.decode(body)))):
+        advice = "pass the secret itself" if has_key() else SET_A_KEY
+        raise WrongPayload(f"schedule {name!r} would store asterisks in the place of a secret: {advice}")
+    payload = parse(body)
     target = queue.job or queue.name
     schedule = StoredSchedule(_checked(name), target, payload, queue.version, queue.marks_calls, times)
     # A trial message refuses a missing key, and a name that is too long for an id.

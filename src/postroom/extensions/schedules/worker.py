@@ -7,7 +7,7 @@ the jobs that are due, and then advances their schedules. So only a crash enqueu
 import logging
 from collections import defaultdict
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import partial
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -16,16 +16,20 @@ from msgspec.structs import replace
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.tick_ids import tick_id
 from postroom.base.wire.values import ANY
-from postroom.extend import current, current_attempt, find_queue, new_message, send_messages
+from postroom.extend import current, current_attempt, find_queue, new_message, queue_json_publish, send_messages
 
-from .publishing import FiguresOf, due_times, is_blocked, problem_of, read_figures
+from .previous_runs import PreviousRuns
+from .publishing import due_times, problem_of
 from .store import ScheduleState, ScheduleStore, StoredSchedule, Version
 
 log = logging.getLogger("postroom")
 
 BATCH_SIZE: Final = 200
+MAX_SWEEP_AGE: Final = 2.0
+"""Seconds after which a waiting sweep lets the later changes go first. They may have deleted what is due by now."""
 RETRY_INTERVAL: Final = 60.0
 """The most seconds after which a broken or blocked schedule is tried again."""
 
@@ -37,17 +41,22 @@ class ScheduleEvent(Struct, frozen=True, omit_defaults=True):
     name: str = ""
     schedule: StoredSchedule | None = None
     paused: bool | None = None
+    has_yielded: bool = False
+    """Whether a sweep has gone to the end of the queue once."""
 
 
 def consume(event: ScheduleEvent) -> None:
     store, now = ScheduleStore(), datetime.fromtimestamp(current().clock(), UTC)
+    published = datetime.fromtimestamp(current_attempt().messages[0].published, UTC)
     if event.action == "sweep":
-        _sweep(store, now)
+        if event.has_yielded or (now - published).total_seconds() < MAX_SWEEP_AGE:
+            _sweep(store, now)
+        else:
+            queue_json_publish(SCHEDULES, replace(event, has_yielded=True), outbox=False)
     elif event.action == "delete":
         store.delete(event.name)
     else:
         # A time that has passed while the change was waiting counts as missed.
-        published = datetime.fromtimestamp(current_attempt().messages[0].published, UTC)
         store.update(event.name, partial(changed, event, min(published, now)))
 
 
@@ -69,18 +78,18 @@ def changed(event: ScheduleEvent, now: datetime, old: StoredSchedule | None) -> 
 
 
 def _sweep(store: ScheduleStore, now: datetime) -> None:
-    attempt, figures_of = current_attempt(), cache(read_figures)
+    attempt, previous = current_attempt(), PreviousRuns(now)
     for state in (ScheduleState.ACTIVE, ScheduleState.STALLED):
         while not attempt.is_stopping() and (batch := store.due(state, now.timestamp(), BATCH_SIZE)):
             attempt.restart_time_limit()
-            _enqueue_batch(store, batch, now, figures_of)
+            _enqueue_batch(store, batch, now, previous)
 
 
 def _enqueue_batch(
-    store: ScheduleStore, batch: list[tuple[StoredSchedule, Version]], now: datetime, figures_of: FiguresOf
+    store: ScheduleStore, batch: list[tuple[StoredSchedule, Version]], now: datetime, previous: PreviousRuns
 ) -> None:
     messages: defaultdict[str, list[Message]] = defaultdict(list)
-    advanced = [_advance(schedule, now, figures_of, messages) for schedule, _ in batch]
+    advanced = [_advance(schedule, now, previous, messages) for schedule, _ in batch]
     for queue, outgoing in messages.items():
         send_messages(queue, outgoing, outbox=False)
     for (before, version), after in zip(batch, advanced, strict=True):
@@ -89,7 +98,7 @@ def _enqueue_batch(
 
 
 def _advance(
-    schedule: StoredSchedule, now: datetime, figures_of: FiguresOf, messages: defaultdict[str, list[Message]]
+    schedule: StoredSchedule, now: datetime, previous: PreviousRuns, messages: defaultdict[str, list[Message]]
 ) -> StoredSchedule:
     """Adds a schedule's events to ``messages``, by their queue, and returns the schedule as it is afterwards."""
     assert schedule.next is not None
@@ -97,7 +106,7 @@ def _advance(
     try:
         queue = find_queue(schedule.job)
         due, following = due_times(schedule.times, schedule.next, now, now)
-        if is_blocked(queue, schedule.times.missed, schedule.latest, now, figures_of):
+        if previous.is_unfinished(schedule, queue):
             return replace(schedule, problem="", retry_at=min(retry_at, following.timestamp()))
         payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
         outgoing = [message_for(schedule, tick_id(schedule.name, time)) for time in due]

@@ -1,0 +1,26 @@
+"""Slow jobs for schedules that are set at run time."""
+
+import time
+
+from postroom import Schedules, job
+
+from .acts import folder, note
+
+schedules = Schedules()
+
+
+def declare(name, **options):
+    @job(name, **options)
+    def sync(customer: int) -> None:
+        note("begin", n=customer)
+        while not (folder() / "gate").exists():
+            time.sleep(1)
+
+    return sync
+
+
+JOBS = {
+    "plain": declare("plain"),
+    "fair": declare("fair", fair_by="customer"),
+    "ordered": declare("ordered", order_by="customer"),
+}
