@@ -1,11 +1,16 @@
 """The options for keys, as a user's test sees them."""
 
+import time
+from collections import Counter
+
 import pytest
 
 from postroom import Queue, Retry, Run, flow, job
+from postroom.base.wire.message import Message, new_id
 from postroom.core.consumer.choice import require_support
 from postroom.core.executor.executor import declaration_of
 from postroom.core.queues import registry
+from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -143,3 +148,44 @@ def test_rabbitmq_refuses_what_it_cannot_enforce(options, is_refused):
             require_support(declarations, RabbitMQBroker)
     else:
         require_support(declarations, RabbitMQBroker)
+
+
+def test_the_only_argument_of_a_flow_can_be_its_tenant(postroom):
+    ran = []
+
+    @flow(fair_by="tenant")
+    def import_files(run: Run, tenant: str) -> None:
+        ran.append(tenant)
+
+    import_files.enqueue_many(list("aaab"))
+    postroom.drain()
+    assert "".join(ran) == "abaa"
+
+
+def test_fairness_applies_to_the_jobs_from_before_the_option(postroom):
+    ran = []
+
+    @job(fair_by="tenant")
+    def export(tenant: int) -> None:
+        ran.append(tenant)
+
+    backlog = [Message(new_id(), b'{"tenant":%d}' % tenant, {}, time.time()) for tenant in (1, 1, 1, 2)]
+    broker().publish("export", backlog, 0, 5)
+    postroom.drain()
+    assert ran == [1, 2, 1, 1]
+
+
+@pytest.mark.parametrize("options", [{"debounce": 5}, {"keep": "first"}], ids=str)
+def test_expires_does_not_turn_an_option_off_in_silence(postroom, options):
+    reindex = job("reindex", unique_by="page", **options)(lambda page: None)
+    with pytest.raises(PostroomError, match="leave out expires="):
+        reindex.with_options(expires=60).enqueue(7)
+
+
+def test_each_priority_leaves_a_fifth_of_its_starts_to_the_lower_ones(postroom):
+    ran = []
+    export = job("export", priorities=True)(lambda priority: ran.append(priority))
+    for priority in range(-2, 3):
+        export.with_options(priority=priority).enqueue_many([(priority,)] * 110)
+    postroom.drain()
+    assert Counter(ran[:125]) == {2: 100, 1: 20, 0: 4, -1: 1}

@@ -14,9 +14,9 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Final
+from typing import Final, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.base.policy.key_backlog import backlog_of
 from postroom.base.policy.line_rows import Row, decode_head
@@ -27,7 +27,10 @@ from postroom.base.wire.message import Headers
 
 from .session import Delivery, KeyDemand
 
+E = TypeVar("E", Arrival, Claimed)
+
 FILING_BATCH_SIZE: Final = 2000
+BODIES_BATCH_SIZE: Final = 100
 MAX_FILING_WAIT: Final = 1.0
 """Seconds for which a queue with ``unique_by`` starts nothing while a burst is filed, which may have duplicates."""
 MAX_DELAY: Final = 0.05
@@ -90,6 +93,10 @@ class LineStore(ABC):
 
     @abstractmethod
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]: ...
+
+    @abstractmethod
+    def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
+        """Returns the bodies of those events that still exist."""
 
     @abstractmethod
     def claims(self) -> list[Claimed]:
@@ -281,7 +288,7 @@ class KeyedSubscription:
         lines = lines or Lines(self.store, rules, None, self.store.retry_check)
         lines.begin(standing.now)
         if lines.is_new:
-            lines.inherit(self.store.claims())
+            lines.inherit(self._with_keys(self.store.claims()))
             self._has_arrivals = True
         return lines
 
@@ -310,13 +317,24 @@ class KeyedSubscription:
         if not self._has_arrivals or not self.prefetch:
             return self._has_arrivals
         arrivals, has_more = self.store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
-        lines.file(arrivals)
+        lines.file(self._with_keys(arrivals))
         if not has_more:
             lines.head.inherited.clear()
             self._filing_since = None
         elif self._filing_since is None:
             self._filing_since = time.monotonic()
         return has_more
+
+    def _with_keys(self, events: list[E]) -> list[E]:
+        """Reads missing keys from the payloads, so that a new option also applies to the existing backlog."""
+        rules = self.demand.rules
+        lacking = {event.number: event for event in events if rules.lacks_keys(event.headers)}
+        numbers = list(lacking)
+        for start in range(0, len(numbers), BODIES_BATCH_SIZE):
+            for number, body in self.store.bodies(numbers[start : start + BODIES_BATCH_SIZE]).items():
+                event = lacking[number]
+                lacking[number] = structs.replace(event, headers=rules.with_keys(event.headers, body))
+        return [lacking.get(event.number, event) for event in events] if lacking else events
 
     def _take(self, lines: Lines, standing: Standing, is_filing: bool) -> list[Taken]:
         """Takes the events that this session has room for, and records whether it is left with a free slot."""
@@ -362,6 +380,9 @@ class KeyedSubscription:
         for event in taken:
             if event.is_duplicate and event.number in deliveries:
                 deliveries[event.number].is_duplicate = True
+        for message in (delivery.message for delivery in deliveries.values()):
+            if self.demand.rules.lacks_keys(message.headers):  # The consumer counts by the same keys.
+                message.headers = self.demand.rules.with_keys(message.headers, message.body)
         if sum(len(delivery.message.body) for delivery in deliveries.values()) > MAX_BATCH_BYTES:
             self.halve_batch()
         elif len(taken) >= self._batch_size:

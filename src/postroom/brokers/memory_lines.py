@@ -96,11 +96,17 @@ class MemoryLines(LineStore):
         return [(key, timer) for timer, key in heapq.nsmallest(most, timers)]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
+        return {number: message.headers for number, message in self._messages(numbers).items()}
+
+    def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
+        return {number: message.body for number, message in self._messages(numbers).items()}
+
+    def _messages(self, numbers: Collection[int]) -> dict[int, Message]:
         events = {event.number: event for events in self._view.held.values() for event in events}
         events |= {
             number: self._view.ready[index] for number in numbers if (index := self._index_of(number)) is not None
         }
-        return {number: events[number].message.headers for number in numbers if number in events}
+        return {number: events[number].message for number in numbers if number in events}
 
     def claims(self) -> list[Claimed]:
         return [

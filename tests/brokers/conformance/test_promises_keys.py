@@ -239,3 +239,15 @@ def test_any_text_is_a_key(site, broker, queue, key):
     first.next(queue, 1)
     first.close()
     assert ids(consume(subscribed(site, queue, 10, FAIR), queue, 70)) == ids(sent)
+
+
+@pytest.mark.parametrize("old_headers", [{}, {h.LIMIT_KEY: ""}], ids=["plain", "limited"])
+def test_a_new_key_applies_to_the_events_that_already_wait(site, broker, queue, old_headers):
+    bodies = [b'{"customer":7}'] * 250 + [b'{"customer":"b"}', b"no JSON", b"[]", b'{"customer":null}']
+    broker.publish(queue, [Message(new_id(), body, dict(old_headers), time.time()) for body in bodies], 0, 30)
+    broker.publish(queue, events(h.LIMIT_KEY, "7"), 0, 30)
+    rules = KeyRules(Throttle(at_once=1, by_key=True), fields={h.LIMIT_KEY: "customer"})
+    consumer = subscribed(site, queue, 10, rules)
+    held = consumer.next(queue, 3)
+    assert sorted(h.text(delivery.message.headers, h.LIMIT_KEY) for delivery in held) == ["", "7", "b"]
+    assert settled(consumer, queue, 252) == []

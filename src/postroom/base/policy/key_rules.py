@@ -2,6 +2,7 @@
 
 from typing import Final, Literal
 
+import msgspec
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
@@ -49,6 +50,8 @@ class KeyRules(Struct, frozen=True):
     fair: bool = False
     priorities: bool = False
     unique: dict[str, Uniqueness] = {}
+    fields: dict[str, str] = {}
+    """For the headers of tenants and limits, the payload's field that has the key, unless a function computes it."""
 
     @property
     def is_exclusive(self) -> bool:
@@ -98,9 +101,24 @@ class KeyRules(Struct, frozen=True):
             limits[self.throttled_level] = self.throttle.at_once, self.throttle.interval
         return limits
 
+    def lacks_keys(self, headers: Headers) -> bool:
+        """Returns whether an event needs ``with_keys``, as it does if it is older than the queue's options."""
+        return not all(map(headers.get, self.fields))
+
+    def with_keys(self, headers: Headers, body: bytes) -> Headers:
+        """Returns the headers with the missing keys that the payload has."""
+        try:
+            payload = msgspec.json.decode(body, type=dict[str, object])
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            return headers
+        completed = dict(headers)
+        for header, field in self.fields.items():
+            if not headers.get(header) and type(payload.get(field)) in (str, int):
+                completed[header] = bounded_key(str(payload[field]))
+        return completed
+
     def path_of(self, headers: Headers) -> LinePath:
-        """Returns the lines of an event. Events without a key, as foreign programs publish them, share one tenant
-        and one limit, and have no order."""
+        """Returns the lines of an event. Events without a key share one tenant and one limit, and have no order."""
         level = self.throttled_level
         path: LinePath = ()
         if self.fair:

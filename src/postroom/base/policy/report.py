@@ -75,6 +75,11 @@ class Limited(Struct, frozen=True):
     put_off: int  # events that the consumer has postponed because of the limits
     most: int | None  # the largest known backlog of a single key; None if the limits are not by key
 
+    def least_time(self, events: int, mean: float) -> float:
+        """Returns the seconds that a backlog needs under these limits, if an event runs for ``mean`` seconds."""
+        together = events if self.most is None else self.most
+        return together * max(self.interval, mean / self.at_once if self.at_once else 0.0)
+
 
 class ExecutorReport(Struct, frozen=True):
     """An executor in a consumer's report. ``up`` is the seconds since it started. ``memory`` is its resident size in
@@ -239,11 +244,28 @@ def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
         # The events of an ordering key run one at a time, so a few keys leave most slots idle.
         used = max(1, sum(len(report.running) for report in reports), mean * sum(report.rate for report in reports))
         seconds = max(seconds, events * mean / used)
+    for key in busy_keys(reports):
+        if key.reason == KeyWait.ORDER:
+            seconds = max(seconds, key.waiting * mean)
     for limits in (report.limited for report in reports):
         if limits is not None:
-            together = events if limits.most is None else limits.most
-            seconds = max(seconds, together * max(limits.interval, mean / limits.at_once if limits.at_once else 0.0))
+            seconds = max(seconds, limits.least_time(events, mean))
     return seconds
+
+
+def busy_keys(reports: Sequence[WorkerReport]) -> list[BusyKey]:
+    """Returns the keys with the most waiting events, the busiest first. All consumers see the same lines."""
+    return next((report.keys.busiest for report in reports if report.keys), [])
+
+
+def binding_limit(ready: int, reports: Sequence[WorkerReport]) -> Limited | None:
+    """Returns the queue's limits if they hold its backlog back, so that further consumers would not help."""
+    limited = next((report.limited for report in reports if report.limited), None)
+    mean, slots = pooled(reports)
+    if limited is None or mean is None:
+        return None
+    events = backlog(ready, reports)
+    return limited if limited.least_time(events, mean) >= events * (mean / slots) else None
 
 
 def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:

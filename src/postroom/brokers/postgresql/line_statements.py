@@ -66,10 +66,12 @@ FROM unnest($2::bytea[]) wanted, LATERAL {_newest("wanted", "version, state")} r
 TIMERS: Final = "SELECT key, timer FROM postroom.lines WHERE queue = $1 AND timer >= $2 ORDER BY timer LIMIT $3"
 
 # $1 lanes, $2 the number in each
-EXISTING: Final = """
-SELECT wanted.lane, wanted.seq, headers FROM unnest($1::text[], $2::bigint[]) wanted (lane, seq), LATERAL (
-    SELECT headers FROM postroom.events e WHERE e.lane = wanted.lane AND e.seq = wanted.seq OFFSET 0) e
+_BY_NUMBER: Final = """
+SELECT wanted.lane, wanted.seq, e.* FROM unnest($1::text[], $2::bigint[]) wanted (lane, seq), LATERAL (
+    SELECT {column} FROM postroom.events e WHERE e.lane = wanted.lane AND e.seq = wanted.seq OFFSET 0) e
 """
+EXISTING: Final = _BY_NUMBER.format(column="headers")
+BODIES: Final = _BY_NUMBER.format(column="body")
 
 # $1 lanes. A claim without any event that still exists has one row of NULLs.
 CLAIMS: Final = """

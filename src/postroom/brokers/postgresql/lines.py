@@ -122,10 +122,16 @@ class PostgreSQLLines(LineStore):
         return [(key.decode(), timer) for key, timer in rows]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
+        return {number: decoded(headers) for number, headers in self._by_number(sql.EXISTING, numbers).items()}
+
+    def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
+        return self._by_number(sql.BODIES, numbers)
+
+    def _by_number(self, statement: str, numbers: Collection[int]) -> dict[int, Any]:
         places = [split_number(self._queue, number) for number in numbers]
         values = arrays.texts([lane for lane, _ in places]), arrays.numbers([seq for _, seq in places])
-        rows = self._connection.execute(sql.EXISTING, values)
-        return {event_number(lane, seq): decoded(headers) for lane, seq, headers in rows}
+        rows = self._connection.execute(statement, values)
+        return {event_number(lane, seq): value for lane, seq, value in rows}
 
     def claims(self) -> list[Claimed]:
         found = []

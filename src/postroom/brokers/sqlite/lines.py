@@ -47,6 +47,7 @@ SELECT json_group_array(json_array(key, {exact("timer")})) FROM (
 _EXISTING: Final = f"""
 SELECT json_group_array(json_array(seq, {HEADERS})) FROM events WHERE seq IN (SELECT value FROM json_each(?))
 """  # noqa: S608
+_BODIES: Final = "SELECT seq, CAST(body AS BLOB) FROM events WHERE seq IN (SELECT value FROM json_each(?))"
 _CLAIMS: Final = f"""
 SELECT json_group_array(json_array(seq, holder, returns, {HEADERS}, {exact("published")}))
 FROM events WHERE state = {IN_HAND} AND queue = ?
@@ -115,6 +116,9 @@ class SQLiteLines(LineStore):
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
         return {seq: valid(headers) for seq, headers in decode_rows(self._value(_EXISTING, str(list(numbers))))}
+
+    def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
+        return dict(self._connection.execute(_BODIES, (_json(list(numbers)),)).fetchall())
 
     def claims(self) -> list[Claimed]:
         self._passed.update(_RANGES)

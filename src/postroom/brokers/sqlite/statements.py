@@ -44,10 +44,10 @@ def _count(state: int, more: str = "") -> str:
     return f"(SELECT count(*) FROM events WHERE state = {state} AND queue = wanted.id {more})"  # noqa: S608
 
 
-def _age_of_first(which: str) -> str:
-    """Returns SQL for the age of the first ready event that matches the condition ``which``."""
+def _age_of_first(which: str, state: int = READY) -> str:
+    """Returns SQL for the age of the first event in this state that matches the condition ``which``."""
     return f"""{_NOW} - (
-    SELECT coalesce(due, published) FROM events WHERE state = {READY} AND queue = wanted.id AND {which}
+    SELECT coalesce(due, published) FROM events WHERE state = {state} AND queue = wanted.id AND {which}
     ORDER BY seq LIMIT 1)"""  # noqa: S608
 
 
@@ -61,7 +61,7 @@ held AS (
 )
 SELECT name, 'ready', {_count(READY)}, {_age_of_first("seq > 0")} FROM wanted
 UNION ALL SELECT name, 'ready', 0, {_age_of_first("seq < 0")} FROM wanted
-UNION ALL SELECT name, 'ready', {_count(BLOCKED)}, NULL FROM wanted
+UNION ALL SELECT name, 'ready', {_count(BLOCKED)}, {_age_of_first("seq > 0", BLOCKED)} FROM wanted
 UNION ALL SELECT name, 'ready', {_count(DELAYED, f"AND due <= {_NOW}")}, {_NOW} - (
     SELECT min(due) FROM events WHERE state = {DELAYED} AND queue = wanted.id AND due <= {_NOW})
 FROM wanted

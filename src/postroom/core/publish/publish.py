@@ -315,6 +315,11 @@ def headers_of(
     if urgent or priority is not None:
         fresh |= _priority(queue, urgent, priority)
     if expires is not None:
+        if queue.uniqueness is not None and (queue.uniqueness.debounce or queue.uniqueness.keep == "first"):
+            raise PostroomError(
+                f'{queue.job or queue.name!r} has debounce or keep="first", which would not hold for an event that '
+                "expires: leave out expires=, and raise Drop if it is too late"
+            )
         fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
     if timeout is not None or hard_timeout is not None:
         fresh |= _time_limits(queue, timeout, hard_timeout)

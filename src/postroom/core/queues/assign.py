@@ -97,7 +97,10 @@ class Assignment(Struct, frozen=True):
         queue = self.queue
         queues = {name: job.queue for name, job in self.jobs.items()} or {"": queue}
         unique = {name: own.uniqueness for name, own in queues.items() if own.uniqueness is not None}
-        rules = KeyRules(queue.throttle, queue.order is not None, queue.fair_by is not None, queue.priorities, unique)
+        keys = {h.FAIR_KEY: queue.fair_by, h.LIMIT_KEY: queue.counted_by}
+        fields = {header: key.name for header, key in keys.items() if key is not None and key.is_field}
+        is_ordered, is_fair = queue.order is not None, queue.fair_by is not None
+        rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields)
         return None if rules == KeyRules() else rules
 
     @property

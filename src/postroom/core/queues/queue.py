@@ -478,6 +478,10 @@ class PayloadKey:
             )
 
     @property
+    def is_field(self) -> bool:
+        return isinstance(self._by, str)
+
+    @property
     def name(self) -> str:
         """The name of the field or function."""
         return self._by if isinstance(self._by, str) else getattr(self._by, "__qualname__", type(self._by).__name__)

@@ -88,8 +88,9 @@ class SingleArgument:
         translated = dict(options)
         if self._parameter is None:
             return translated
-        if options.get("limit_by") == self._parameter:
-            translated["limit_by"] = _whole_payload
+        for option in ("limit_by", "fair_by"):
+            if options.get(option) == self._parameter:
+                translated[option] = _whole_payload
         paths = options.get("search_by")
         if isinstance(paths, str | list | tuple):
             translated["search_by"] = [self._path(path) for path in ([paths] if isinstance(paths, str) else paths)]

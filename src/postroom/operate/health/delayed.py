@@ -57,7 +57,8 @@ class DelayedCounter:
             except BrokerError:
                 break
             budget -= min(delayed[queue], DELAYED_SAMPLE_SIZE)
-        return {queue: DelayedCounts() for queue, total in totals.items() if total == 0} | self._counts
+        counts = {queue: DelayedCounts() for queue, total in totals.items() if total == 0} | self._counts
+        return {state.queue: _with_debounced(counts[state.queue], state) for state in queues if state.queue in counts}
 
     def _read(self, queue: str, total: int) -> DelayedCounts:
         sample = [message for _, message in self._broker.peek_delayed(queue, DELAYED_SAMPLE_SIZE)]
@@ -67,3 +68,9 @@ class DelayedCounter:
             scheduled=sum(not h.is_continuation(headers) for headers in others),
             unread=max(0, total - len(sample)) if len(sample) == DELAYED_SAMPLE_SIZE else 0,
         )
+
+
+def _with_debounced(counts: DelayedCounts, state: ListedQueue) -> DelayedCounts:
+    """Adds the events that wait for a debounce, which only consumers know of."""
+    debounced = max((report.keys.debounced for report in state.reports if report.keys), default=0)
+    return DelayedCounts(counts.retrying, counts.scheduled + debounced, max(0, counts.unread - debounced))

@@ -71,7 +71,11 @@ class ListedQueue(Struct):
     @property
     def clear(self) -> float | None:
         """Seconds until the queue is empty, if nothing new comes; None if unknown."""
-        return time_to_clear(self.figures.ready, self.reports) if self.figures else None
+        if self.figures is None:
+            return None
+        seconds = time_to_clear(self.figures.ready, self.reports)
+        awaits_retries = seconds == 0 and any(report.keys and report.keys.behind_retries for report in self.reports)
+        return None if awaits_retries else seconds
 
     @property
     def running(self) -> Running | None:

@@ -27,7 +27,9 @@ from postroom.base.policy.delays import is_old_pause
 from postroom.base.policy.report import (
     ExecutorReport,
     KeyShare,
+    Limited,
     WorkerReport,
+    binding_limit,
     busiest,
     main_occupant,
     pooled,
@@ -117,13 +119,25 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD * name.total):
         what += f"; {name.events:,} of the next {name.total:,} events are {safe(name.key)}"
         common["name"] = name.key
-    if not occupant and (bottleneck := held_back(reports)):
+    if (limited := binding_limit(state.figures.ready, reports)) is not None:
+        what += f"; more consumers would not help, because it is limited to {_limits(limited)}"
+        command = f"postroom running {state.queue}"
+    elif not occupant and (bottleneck := held_back(reports)):
         what += f"; {bottleneck}"
     if found.flood:
         command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
     return structs.replace(
         problem, what=what, remedy=command, since=found.since, private=private, common=tuple(common.items())
     )
+
+
+def _limits(limited: Limited) -> str:
+    limits = []
+    if limited.at_once:
+        limits.append(f"{limited.at_once:,} at a time")
+    if limited.interval:
+        limits.append(f"a start every {span(limited.interval)}")
+    return " and ".join(limits) + ("" if limited.most is None else " for each key")
 
 
 def _past_burst(broker: Broker, state: ListedQueue) -> str:

@@ -1,0 +1,26 @@
+"""Jobs whose keys or limits keep a backlog waiting."""
+
+import time
+
+from postroom import Retry, job
+
+
+@job(limit=2, concurrency=4)
+def limited(key: int) -> None:
+    time.sleep(2)
+
+
+@job(limit=50, concurrency=2)
+def understaffed(key: int) -> None:
+    time.sleep(2)
+
+
+@job(order_by="key", rate="5/s", concurrency=4)
+def ordered(key: int) -> None:
+    if key == 429:
+        raise Retry("too many requests", after=3600)
+    time.sleep(2)
+
+
+@job(unique_by="key", debounce=600)
+def debounced(key: int) -> None: ...
