@@ -227,10 +227,11 @@ def pattern(expected: str) -> str:
     """What the page says is printed, as a regular expression: ``…`` is anything within a line, or, alone in one,
     any lines; runs of spaces may differ in length, as columns do. A time of day, an id, a duration and the folder of
     the broker's file may differ too, so that a page can show real output."""
-    lines = []
+    lines, any_lines = [], r"(?:.*\n)*?.*"
     for line in _VARYING.sub("…", told(expected)).splitlines():
         if line.strip() == "…":
-            lines.append(r"(?:.*\n)*?.*")
+            lines.append(any_lines)
         else:
             lines.append(re.sub(r"(?:\\ )+", " +", re.escape(line)).replace("…", ".*?"))
-    return r"\n".join(lines)
+    # Lines of other processes may come earlier or later, so there may be none between two that the page shows.
+    return r"\n".join(lines).replace(rf"\n{any_lines}\n", r"\n(?:.*\n)*?")

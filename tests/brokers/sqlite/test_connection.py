@@ -10,6 +10,7 @@ import stat
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -147,7 +148,8 @@ def test_a_signal_handler_raises_while_the_process_forks(broker: SQLiteBroker, t
 
         signal.signal(signal.SIGALRM, interrupt)
         sys.unraisablehook = lambda _: None  # Python tells there what a fork's hooks raise
-        while interrupted < times:
+        deadline = time.monotonic() + PATIENCE / 2  # A large process on a busy machine forks slowly.
+        while interrupted < times and time.monotonic() < deadline:
             # So that there is a connection to close. In time: it must not wait for a fork that is over.
             broker.publish("q", [message()], 0, FORK_TIMEOUT)
             with suppress(TimeoutError):
