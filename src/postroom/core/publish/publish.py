@@ -243,17 +243,17 @@ def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) ->
     if not isinstance(payloads, Iterable):
         raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
     common = _with_parent(queue, None, common)
-    encoded = [
-        (queue.encode(payload), common | payload.headers if type(payload) is PayloadWithHeaders else common.copy())
-        for payload in payloads
-    ]
+    bodies, all_headers = [], []
+    for payload in payloads:
+        bodies.append(queue.encode(payload))
+        all_headers.append(common | payload.headers if type(payload) is PayloadWithHeaders else common.copy())
     now = time.time()
-    ids = new_ids(len(encoded))
+    ids = new_ids(len(bodies))
     if job := _job_of(queue, common):
         ids = [id_for_job(job, each) for each in ids]
     return [
         Message(event_id, body, with_key(queue, body, headers), now)
-        for event_id, (body, headers) in zip(ids, encoded, strict=True)
+        for event_id, body, headers in zip(ids, bodies, all_headers, strict=True)
     ]
 
 
