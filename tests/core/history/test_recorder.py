@@ -202,3 +202,13 @@ def test_settings(monkeypatch):
 def test_wrong_declarations_are_refused(options):
     with pytest.raises(DeclarationError, match=next(iter(options))):
         Queue("wrong", **options)
+
+
+@pytest.mark.medium
+def test_a_run_that_counts_as_no_attempt_is_recorded_as_interrupted(stage):  # noqa: F811
+    (event_id,) = stage.publish("signals", 1)
+    stage.consumer("--queue", "signals", "--threads", "2", app="tests.apps.neighbours")
+    store = store_at(stage)
+    stage.until(lambda: store.find(id=event_id, outcome="consumed"))
+    recorded = {attempt.outcome: attempt.error for attempt in store.find(id=event_id)}
+    assert recorded == {"interrupted": "it did not have the main thread", "consumed": ""}

@@ -379,6 +379,7 @@ class ExecutorPool:
         for event in events:
             text = "%s runs again, and no attempt is counted, because %s: %s"
             log.warning(text, event_name(event.delivery), why, failed.error)
+        self._settlement.cut_short(events, why, failed.seconds)
         for queue in self._settlement.wait_again(events):
             queue.feed()
 
