@@ -145,7 +145,8 @@ def for_a_failed_start(round: Round, event: Event, run: Run) -> list[Fault]:
         return []
     earlier = [fault for fault in round.faults if run.node in fault.nodes and fault.until < run.at]
     began = max((fault.until for fault in earlier if fault.harm in (Harm.KILL, Harm.STOP)), default=0.0)
-    return [fault for fault in earlier if fault.harm in (Harm.DISCONNECT, Harm.SILENCE) and began < fault.until]
+    outages = Harm.DISCONNECT, Harm.SILENCE, Harm.REWIND
+    return [fault for fault in earlier if fault.harm in outages and began < fault.until]
 
 
 def for_more_pools(round: Round, earlier: Run, later: Run) -> int:
