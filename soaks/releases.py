@@ -6,7 +6,8 @@
   once, in its order and within its limit.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
   except for the expected log lines in ``REWORDED`` and ``STATE_WORDS``. Test files that cannot be imported because
-  they use private names are counted apart.
+  they use private names are counted apart. So are pages whose email settings Django 6.1 itself refuses; Python 3.11
+  has Django 5.2, and runs them too.
 """
 
 import os
@@ -39,6 +40,7 @@ EVENTS = 100
 FIRST_ALERT = 240.0
 """Seconds within which a consumer reports a dead letter."""
 MANUAL = ("--noconftest", "-n", "3", "tests/docs/test_pages.py::test_what_the_page_shows_works")
+REFUSED_BY_DJANGO = "Deprecated email settings are not allowed when MAILERS is defined"
 REWORDED = {
     "9828227": [
         ("docs/tutorial.md", "01… buried:", "01… is a dead letter:"),
@@ -151,11 +153,12 @@ def _programs(release: str, root: Path, result: Result) -> None:
     cases = _pytest(root / "examples" / "chat", "--continue-on-collection-errors") + _pytest(root, *MANUAL)
     failures = [(case, its) for case in cases for its in case if its.tag in ("failure", "error")]
     private = [case for case, its in failures if its.get("message") == "collection failure"]
+    outdated = [case for case, failure in failures if REFUSED_BY_DJANGO in (failure.text or "")]
     for case, its in failures:
         progress(f"{release}: {case.get('name')}: {(its.text or '').strip()[-600:]}")
-    result.note(**{f"{release}_files_with_private_names": len(private)})
+    result.note(**{f"{release}_files_with_private_names": len(private), f"{release}_for_older_django": len(outdated)})
     result.at_least(f"{release}_passed", sum(len(case) == 0 for case in cases), 1)
-    result.at_most(f"{release}_failed", len(failures) - len(private), 0)
+    result.at_most(f"{release}_failed", len(failures) - len(private) - len(outdated), 0)
 
 
 def _pytest(folder: Path, *arguments: str) -> list[ElementTree.Element]:
