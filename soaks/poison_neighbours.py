@@ -61,6 +61,8 @@ def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: i
     wanted = {message.id for message in messages} - {poison.id}
     all_done = until(lambda: wanted <= set(here.effects()), 120)
     buried = until(lambda: broker.figures("good").dead >= 1 and broker.figures("hangs").dead >= 1, 90)
+    # A broker that is killed while an event is put back may keep two copies. Each then becomes a dead letter.
+    until(lambda: here.effects("bitten").count(poison.id) <= 3 * broker.figures("good").dead + 1, PATIENCE)
     statuses += here.stop(consumers)
     if not (all_done and buried and held):
         progress(here.log()[-6000:])
@@ -79,7 +81,10 @@ def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: i
     result.at_least("poison_buried", float(poison.id in dead), 1)
     result.at_least("hung_buried", float(hung.id in dead), 1)
     result.at_least("killed_at_hard_limit", float(f"{hung.id} attempt" in log and HARD in log), 1)
-    result.at_most("poison_ran", here.effects("bitten").count(poison.id), 3 + (0 if here.server is None else 1))
+    copies = sum(letter.id == poison.id for letter in letters)
+    result.note(poison_copies=copies)
+    most_runs = 3 if here.server is None else 3 * min(copies, 1 + broker_kills) + 1
+    result.at_most("poison_ran", here.effects("bitten").count(poison.id), most_runs)
     result.at_least("gil_held_and_done_once", float(here.effects("held").count(gil.id) == 1), 1)
     result.at_most("connection_lost_by_gil", float(lost_connection), 0)
     result.at_most("bad_exits", sum(status != 0 for status in statuses), 0)
