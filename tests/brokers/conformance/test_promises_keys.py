@@ -251,3 +251,32 @@ def test_a_new_key_applies_to_the_events_that_already_wait(site, broker, queue, 
     held = consumer.next(queue, 3)
     assert sorted(h.text(delivery.message.headers, h.LIMIT_KEY) for delivery in held) == ["", "7", "b"]
     assert settled(consumer, queue, 252) == []
+
+
+def test_an_event_that_is_returned_after_the_keys_were_removed_again_is_delivered_once(site, broker, queue):
+    broker.publish(queue, sent := events(h.FAIR_KEY, "abab"), 0, 30)
+    plain = site.consumer()
+    held = plain.take(queue, 1)
+    plain.unsubscribe(queue)
+    keyed = subscribed(site, queue, 1, FAIR)
+    keyed.next(queue, 1)
+    keyed.close()
+    plain.give_back(held)
+    plain.close()
+    first, second = site.consumer(), site.consumer()
+    assert sorted(ids(first.take(queue, 1) + second.take(queue, 3))) == sorted(ids(sent))
+
+
+def test_an_event_that_runs_while_keys_are_added_and_removed_is_not_delivered_again(site, broker, queue):
+    broker.publish(queue, sent := events(h.FAIR_KEY, "abab"), 0, 30)
+    plain = site.consumer()
+    held = plain.take(queue, 1)
+    plain.unsubscribe(queue)
+    keyed = subscribed(site, queue, 1, FAIR)
+    keyed.next(queue, 1)
+    keyed.close()
+    successor = site.consumer()
+    successor.subscribe(queue, 10)
+    eventually(lambda: broker.figures(queue).consumers == 1, "the successor has subscribed")
+    plain.ack(held)
+    assert sorted(ids(held + consume(successor, queue, 3))) == sorted(ids(sent))

@@ -53,6 +53,7 @@ LOCK: Final = "SELECT pg_advisory_xact_lock($1), set_config('synchronous_commit'
 # $1 lane, $2 limit, $3 session, $4 id of the new claim, $5 whether to claim from a paused or fenced lane too
 # Returns the number of events, and whether they were given back: then others may wait behind them, however few. The
 # number is 0 if the session may not claim from this lane now, and there is no row if the lane is empty.
+# Lines leave a lane's position at 0. All events are ahead of it, so claims that were given back would repeat some.
 CLAIM: Final = f"""
 WITH me AS MATERIALIZED (
     SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE
@@ -66,7 +67,7 @@ WITH me AS MATERIALIZED (
       AND ($5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder <> $3))
 ), back AS MATERIALIZED (
     SELECT id, returns, its.place, seqs[:$2] AS first, seqs[$2 + 1:] AS rest FROM position, postroom.claims its
-    WHERE lane = $1 AND holder IS NULL ORDER BY its.place, seqs[1] LIMIT 1
+    WHERE lane = $1 AND holder IS NULL AND position.seq > 0 ORDER BY its.place, seqs[1] LIMIT 1
 ), late AS MATERIALIZED (
     SELECT seq, row_number() OVER (ORDER BY seq) AS number FROM (
         SELECT e.seq FROM position, LATERAL {late_events("$1", "position")} e
@@ -89,6 +90,8 @@ WITH me AS MATERIALIZED (
     FROM late WHERE number > $2 GROUP BY (number - 1) / 1000
 ), used AS (
     DELETE FROM postroom.claims WHERE id = (SELECT id FROM back WHERE cardinality(rest) = 0)
+), stale AS (
+    DELETE FROM postroom.claims WHERE (SELECT seq FROM position) = 0 AND lane = $1 AND holder IS NULL
 ), cut AS (
     UPDATE postroom.claims SET seqs = (SELECT rest FROM back)
     WHERE id = (SELECT id FROM back WHERE cardinality(rest) > 0)

@@ -164,7 +164,8 @@ LOCK_ALL: Final = "SELECT pg_advisory_xact_lock(number) FROM unnest($1::bigint[]
 
 # Keeps foreign sessions out of the lanes, by a claim without events that the position of each lane lists as held.
 # The positions go back to the beginning, from where a foreign session can find every event later. If one has
-# moved them, the lines are discarded.
+# moved them, the lines are discarded. The claims of earlier foreign sessions are listed as held too, because their
+# events are now ahead of the positions.
 # $2 session, $3 lanes, $4 id of the claim, $5 its place
 FENCE: Final = f"""
 WITH allowed AS MATERIALIZED (
@@ -184,7 +185,8 @@ WITH allowed AS MATERIALIZED (
 ), new_positions AS (
     INSERT INTO postroom.positions (lane, place, seq, seen, held)
     SELECT name, coalesce(place, 0) + 1, 0, pg_current_snapshot(),
-           ARRAY(SELECT id FROM postroom.claims WHERE id = ANY (newest.held) AND holder <> $2) || $4::bigint
+           ARRAY(SELECT id FROM postroom.claims
+                 WHERE (id = ANY (newest.held) OR lane = name AND place >= 0) AND holder <> $2) || $4::bigint
     FROM newest
 ), discarded AS (
     UPDATE postroom.lines SET version = version + 1, state = '' WHERE ctid = {_newest(_NO_KEY, "ctid")}
