@@ -167,7 +167,7 @@ async def healthy() -> None:
 @flow("blocked_step")
 async def blocked_step(run) -> None:
     with suppress(StepFailed):
-        await run.options(**limited).step(lambda: forever.wait())
+        await run.options(**limited).step(lambda: [note("the step blocks"), forever.wait()])
     note("after the blocked step", await run.step(quick))
 
 @job(max_attempts=1)
@@ -318,11 +318,12 @@ def test_a_thread_that_is_still_busy_gets_no_more_work(tmp_path: Path, framework
     shop.publish("blocked", {})
     shop.publish("blocked_step", None)
     with shop.consuming("blocked", "blocked_step", "healthy", "release"):
-        shop.wait_for("gave up", "after the blocked step 1")
+        shop.wait_for("gave up", "the step blocks")
         shop.publish("healthy", {})
         shop.wait_for("healthy 1")
+        assert "after the blocked step 1" not in shop.notes()  # The flow must not overtake its step.
         shop.publish("release", {})
-        shop.wait_for("released")
+        shop.wait_for("released", "after the blocked step 1")
 
 
 @pytest.mark.slow

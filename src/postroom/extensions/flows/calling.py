@@ -117,7 +117,7 @@ async def call_in_thread(act: Callable[[], T]) -> T:
     raise timeouts[0]
 
 
-class PlainStep(Generic[T]):
+class _PlainStep(Generic[T]):
     """The call of a plain step in an async flow. One thread runs it, and the flow's task can stop it."""
 
     def __init__(self, act: Callable[[], T]) -> None:
@@ -166,7 +166,7 @@ async def call_step_in_thread(act: Callable[[], T]) -> T:
     """Calls a plain step like ``call_in_thread``, and stops it if the task is cancelled."""
     import asyncio
 
-    step = PlainStep(act)
+    step = _PlainStep(act)
     try:
         return await call_in_thread(step.run)
     except asyncio.CancelledError:

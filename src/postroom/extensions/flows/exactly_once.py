@@ -13,7 +13,7 @@ from postroom.extend import ApplicationDatabase, Bridge, Inbox, current
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 
-from .calling import POLL_INTERVAL, PlainStep, call_in_thread
+from .calling import POLL_INTERVAL, call_in_thread
 from .functions import check, is_async, name_of
 from .history import ONCE
 
@@ -68,10 +68,9 @@ async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[
     import asyncio
 
     decided, ended = new_lock(), threading.Event()
-    step = PlainStep(act)
 
     def unless_cancelled() -> Any:
-        value = step.run()
+        value = act()
         if not decided.acquire(blocking=False):
             raise PostroomError("the step was interrupted, so its transaction is rolled back")
         return value
@@ -85,9 +84,7 @@ async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[
     try:
         return await call_in_thread(call)
     except asyncio.CancelledError:
-        if decided.acquire(blocking=False):
-            await step.stop()
-        else:
+        if not decided.acquire(blocking=False):
             while not ended.is_set():
                 await asyncio.sleep(POLL_INTERVAL)
         raise
