@@ -1,7 +1,6 @@
 """Turns the calls of a job or a flow into payloads, which have the arguments by their names, and back."""
 
 import inspect
-import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from itertools import takewhile
@@ -21,8 +20,6 @@ from postroom.extend import Queue
 from .call_details import details_in, with_details
 from .declared_function import DeclaredFunction
 from .enqueuer import hint_for_call
-
-log = logging.getLogger("postroom")
 
 UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
 """Seconds after its publish for which a call with an unknown argument waits for newer code."""
@@ -103,6 +100,9 @@ def check_known(name: str, parameters: frozenset[str], event: Message, clock: Ca
         raise NeedsNewerCode(
             f"{name} has no parameter {unknown:.200} here. Ten minutes after its enqueue, the call runs without it"
         )
+    import logging  # --help does without
+
+    log = logging.getLogger("postroom")
     log.warning("%s %s runs without the argument %.200s, for which it has no parameter", name, event.id, unknown)
 
 
