@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from itertools import takewhile
-from typing import Any, Final, NotRequired, get_args
+from typing import TYPE_CHECKING, Any, Final, NotRequired, get_args
 
 import msgspec
 
@@ -18,8 +18,10 @@ from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Queue
 
 from .call_details import details_in, with_details
-from .declared_function import DeclaredFunction
 from .enqueuer import hint_for_call
+
+if TYPE_CHECKING:
+    from .declared_function import DeclaredFunction  # --help does without
 
 UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
 """Seconds after its publish for which a call with an unknown argument waits for newer code."""
@@ -109,7 +111,7 @@ def check_known(name: str, parameters: frozenset[str], event: Message, clock: Ca
 class Arguments:
     """Implements ``enqueuer.Payloads`` for a ``job``, or for a flow with several parameters."""
 
-    def __init__(self, name: str, signature: inspect.Signature, job: DeclaredFunction | None = None) -> None:
+    def __init__(self, name: str, signature: inspect.Signature, job: "DeclaredFunction | None" = None) -> None:
         self._name = name
         self._what = f"flow {name!r}" if job is None else f"job {name!r}"
         self._job = job
