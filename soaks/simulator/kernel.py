@@ -107,7 +107,8 @@ class Thread(greenlet):
         return result
 
     def sleep(self, seconds: float) -> None:
-        self.wait(bool, None, max(seconds, 1e-7))
+        """Always lets other threads run, even after decades of virtual time, when the clock has become coarse."""
+        self.wait(bool, None, max(seconds, 1e-7, math.ulp(self.kernel.now)))
 
     def compute(self, seconds: float) -> None:
         """Uses so much CPU time. The threads of a process take turns, as under the GIL."""

@@ -1,6 +1,7 @@
 """Seeded rounds of the soak ``simulation``, and what its plans draw."""
 
 import json
+import math
 import os
 import subprocess
 import sys
@@ -18,6 +19,8 @@ from postroom.core.queues.queue import Queue, QueueOptions
 from soaks.chaos.workloads import Workload
 from soaks.simulation.faults import FAULTS
 from soaks.simulation.plan import draw
+from soaks.simulator.kernel import current
+from soaks.simulator.machine import simulate
 
 ROUNDS = 32
 
@@ -119,3 +122,13 @@ def test_the_options_of_a_queue_are_drawn_in_all_pairs_that_postroom_accepts():
 def test_every_fault_is_drawn_and_some_rounds_have_none():
     assert {step.fault for plan in plans() for step in plan.steps} == set(FAULTS)
     assert not all(plan.steps for plan in plans())
+
+
+def test_a_sleep_lets_other_threads_run_after_decades_of_virtual_time():
+    def turns_taken(machine):
+        machine.kernel.now = 2.0**31
+        before = current().turn
+        current().sleep(0.0)
+        return current().turn - before
+
+    assert simulate(turns_taken, seconds=math.inf) == 1
