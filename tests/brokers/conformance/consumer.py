@@ -107,6 +107,9 @@ class Consumer:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         self._call(lambda: self._hold.give_back(deliveries))
 
+    def note(self, delivery: Delivery, headers: Headers) -> bool:
+        return self._run(self._call(lambda: self._hold.note(delivery, headers)))
+
     def note_and_give_back(self, delivery: Delivery, headers: Headers) -> bool:
         """Gives the event back before the note is awaited, as a consumer may when its key moves."""
 

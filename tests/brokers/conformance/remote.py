@@ -65,6 +65,9 @@ class RemoteConsumer:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         self._call("give_back", list(deliveries))
 
+    def note(self, delivery: Delivery, headers: Headers) -> bool:
+        return self._call("note", delivery, headers)  # type: ignore[no-any-return]
+
     def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         return self._call("reschedule", delivery, headers, delay)  # type: ignore[no-any-return]
 

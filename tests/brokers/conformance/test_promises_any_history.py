@@ -29,7 +29,10 @@ ANY = st.integers(0, 10**6)
 
 
 class History(RuleBasedStateMachine):
-    """One queue, one consumer at a time, and a model of them. ``site`` is set by a subclass."""
+    """One queue, one consumer at a time, and a model of them. ``site`` is set by a subclass.
+
+    No precondition depends on what has been delivered. That varies with timing, and Hypothesis requires that the same
+    choices enable the same rules."""
 
     site: Site
 
@@ -66,16 +69,18 @@ class History(RuleBasedStateMachine):
             self.observe(self.consumer.next(self.queue, expected) if expected else [])
         self.leave()
 
-    @precondition(lambda self: self.in_hand)
     @rule(which=ANY)
     def ack(self, which: int) -> None:
+        if not self.in_hand:
+            return
         delivery = self.pick(which)
         self.consumer.ack([delivery])
         self.model.acknowledged(delivery, time.time())
 
-    @precondition(lambda self: self.in_hand)
     @rule(which=ANY, delay=DELAYS)
     def reschedule(self, which: int, delay: float) -> None:
+        if not self.in_hand:
+            return
         delivery = self.pick(which)
         attempts = past.number(delivery.message.headers, past.ATTEMPTS) + 1
         headers = past.rescheduled(delivery.message.headers, attempts=attempts)
@@ -83,7 +88,6 @@ class History(RuleBasedStateMachine):
         assert self.consumer.reschedule(delivery, headers, delay)
         self.replaced = time.time()
 
-    @precondition(lambda self: self.in_hand)
     @rule(which=ANY, count=st.integers(1, 3))
     def bury(self, which: int, count: int) -> None:
         for _ in range(min(count, len(self.in_hand))):
@@ -93,17 +97,19 @@ class History(RuleBasedStateMachine):
             assert self.consumer.bury(delivery, headers)
         self.replaced = time.time()
 
-    @precondition(lambda self: self.in_hand)
     @rule(count=st.integers(1, 3))
     def give_back(self, count: int) -> None:
+        if not self.in_hand:
+            return
         given, self.in_hand = self.in_hand[-count:], self.in_hand[:-count]
         self.consumer.give_back(given)
         self.model.given_back(given)
-        self.until_ready()
+        self.until_given_back()
 
-    @precondition(lambda self: self.in_hand)
     @rule()
     def crash(self) -> None:
+        if not self.in_hand:
+            return
         if not self.site.can.keeps_positions:
             # A crash too soon rightly leaves two, and nothing shows when it is late enough.
             time.sleep(max(0.0, self.replaced + UNDERWAY - time.time()))
@@ -149,7 +155,6 @@ class History(RuleBasedStateMachine):
         self.broker.close()
         self.broker = self.site.broker()
 
-    @precondition(lambda self: self.model.dead)
     @rule(fates=st.lists(st.sampled_from(SweepAction), min_size=1, max_size=4))
     def sweep_dead(self, fates: list[SweepAction]) -> None:
         seen: list[Message] = []
@@ -202,7 +207,18 @@ class History(RuleBasedStateMachine):
     def leave(self) -> None:
         """Unsubscribes, and sees to what came until then."""
         self.consumer.unsubscribe(self.queue)
+        self.until_given_back()
+
+    def until_given_back(self) -> None:
+        """Waits until the consumer holds only what the model knows of, because a crash counts for all that it holds.
+
+        The number of ready events cannot show that while some are delayed. But a database session runs its commands
+        in order: the first note follows its last claim, and the second follows the return of that claim."""
         self.until_ready()
+        if self.in_hand and self.site.can.keeps_positions:
+            delivery = self.in_hand[0]
+            for _ in range(2):
+                assert self.consumer.note(delivery, delivery.message.headers)
 
     def until_ready(self) -> None:
         """Until the broker says that what must be ready is."""
