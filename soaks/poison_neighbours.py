@@ -30,6 +30,8 @@ def run(broker: str, short: bool = False) -> Result:
 
 def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: int, result: Result) -> None:
     broker = here.broker()
+    # Otherwise the first retry creates RabbitMQ's delay queues, and a kill just then leaves them without a leader.
+    broker.declare("good")
     messages = [Message(new_id(), b'{"kind":"good"}', {}, time.time()) for _ in range(events)]
     poison = Message(new_id(), b'{"kind":"poison"}', {}, time.time())
     messages.insert(events // 2, poison)
