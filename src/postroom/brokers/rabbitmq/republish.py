@@ -58,8 +58,8 @@ class Republisher:
             try:
                 await asyncio.wait([sending, subscription.void], return_when=asyncio.FIRST_COMPLETED)
             finally:
-                if not sending.done():
-                    sending.cancel()
+                if not sending.cancel() and not sending.cancelled():
+                    sending.exception()  # If the delivery is lost too, asyncio would log the error as unhandled.
             if not sending.done() or not subscription.holds(tag):
                 return False
             try:
