@@ -1,7 +1,9 @@
 """Queues with limits, in a real consumer."""
 
+import importlib
 import signal
 import time
+from itertools import combinations
 from typing import Any
 
 import pytest
@@ -107,3 +109,18 @@ def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) 
     simulated.consumer("--queue", "pages", app="tests.apps.limited")
     simulated.until(lambda: simulated.empty("pages"))
     assert sorted(simulated.ns()) == list(range(10))
+
+
+@pytest.mark.parametrize("name", ["for_all", "by_tenant", "ordered"])
+def test_busy_workers_do_not_save_up_a_rate(simulated, name):
+    app, workers = importlib.import_module("tests.apps.rate_beside_backlog"), 2
+    tenants = [str(number % 40) if name == "ordered" else "large" for number in range(100)]
+    getattr(app, name).enqueue_many([(tenant,) for tenant in tenants])
+    for _ in range(workers):
+        simulated.start("-m", "postroom", "worker", "--app", app.__name__, "--processes", "1", "--threads", "32")
+    time.sleep(3)
+    app.export.enqueue_many([(10,)] * 64)
+    simulated.until(lambda: len(simulated.ns("begin")) == len(tenants), 30)
+    starts = enumerate(sorted(simulated.ns("begin")))
+    excess = max(last - first - (end - begin) * app.RATE for (first, begin), (last, end) in combinations(starts, 2))
+    assert round(excess) <= workers

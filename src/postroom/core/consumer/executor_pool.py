@@ -441,6 +441,8 @@ class ExecutorPool:
             for event in events:
                 event.noted = True
             self._settlement.tasks.start(self._send_noted(executor, events, work))
+        if saved_up := queue.withdraw_saved_up(events[0]):
+            self._settlement.give_back(saved_up)
         self._timers.at("check", CHECK_INTERVAL, self._check_executors)
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)

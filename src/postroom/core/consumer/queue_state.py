@@ -147,6 +147,13 @@ class QueueState:
         self.orphans = {event: seen for event, seen in self.orphans.items() if not which(event)}
         return gone if self.order is None else self.order.withdraw(gone, which)
 
+    def withdraw_saved_up(self, started: InFlightEvent) -> list[InFlightEvent]:
+        """Removes and returns the waiting events that would exceed the rate of all consumers after this start."""
+        if self.throttling is None or not self.has_lines:
+            return []
+        saved_up = self.throttling.saved_up(started, self.waiting)
+        return self.withdraw(saved_up.__contains__) if saved_up else []
+
     def remove(self, event: InFlightEvent) -> None:
         """Removes the event from wherever it waits."""
         if self.order is not None:

@@ -4,8 +4,7 @@
 A broker with lines delivers only what may start, and followers, which wait here for their turn. RabbitMQ delivers all
 events of a key to one consumer, which postpones those that cannot start soon.
 
-Running events are read from the
-executors instead of being counted here, so a crash cannot leave a wrong count behind.
+Running events are read from the executors instead of being counted here, so a crash cannot leave a wrong count.
 """
 
 import heapq
@@ -24,6 +23,7 @@ from .in_flight import InFlightEvent
 
 UNSTARTED_INTERVAL: Final = 0.005  # seconds between checks whether an executor has started an event
 MAX_SUSPECT_WAIT: Final = 1.0  # seconds that a suspect waits for the rate
+MAX_SAVED_UP: Final = 0.1  # seconds of a rate that the events which wait for a thread may stand for
 MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postponed
 MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
 MAX_PREFETCH: Final = 256
@@ -90,6 +90,17 @@ class RateLimits:
             if len(self._next) > MAX_KEYS:
                 self._next = {key: moment for key, moment in self._next.items() if moment > now}
             self._next[key] = max(self._next.get(key, 0.0), now - START_TOLERANCE) + self.throttle.interval
+
+    def saved_up(self, started: InFlightEvent, waiting: Iterable[InFlightEvent]) -> set[InFlightEvent]:
+        """Returns the events that have piled up behind ``started``, in its key, while no thread was free.
+
+        A broker with lines counts an event against the rate when it delivers it, and gives the following starts to
+        any consumer. So these events would start on top of the rate, and must be delivered again."""
+        if not self.throttle.interval:
+            return set()
+        key = self._key(started)
+        behind = [event for event in waiting if self._key(event) == key and not event.noted]
+        return set(behind[int(MAX_SAVED_UP / self.throttle.interval) :])
 
     def has_room(self, suspect: InFlightEvent, running: Iterable[InFlightEvent]) -> bool:
         """Returns whether the limits let the suspect start beside the ``running`` events. A wait for the rate of
