@@ -2,9 +2,11 @@
 
 import time
 
-from postroom import Schedules, job
+from postroom import Retry, Schedules, job
 
 from .acts import folder, note
+
+UNREACHABLE = 13
 
 schedules = Schedules()
 
@@ -13,6 +15,8 @@ def declare(name, **options):
     @job(name, **options)
     def sync(customer: int) -> None:
         note("begin", n=customer)
+        if customer == UNREACHABLE and not (folder() / "gate").exists():
+            raise Retry("the customer's server is down", after=100)
         while not (folder() / "gate").exists():
             time.sleep(1)
 

@@ -231,6 +231,18 @@ def test_runs_neither_overlap_nor_pile_up(simulated, name, others):
     simulated.until(lambda: len(simulated.ns("begin")) >= 4, 40)
 
 
+@pytest.mark.parametrize("name", ["plain", "fair", "ordered"])
+def test_runs_do_not_pile_up_behind_a_retry(simulated, name):
+    app = importlib.import_module(SCHEDULED)
+    app.schedules.set("sync", app.JOBS[name], {"customer": app.UNREACHABLE}, every="10s")
+    simulated.consumer("--all", app=SCHEDULED)
+    time.sleep(70)
+    figures = broker().figures(name)
+    assert (len(simulated.ns("begin")), figures.ready + figures.delayed) == (1, 1)
+    simulated.open_gate()
+    simulated.until(lambda: len(simulated.ns("begin")) >= 4, 90)
+
+
 def test_a_sweep_from_before_a_deploy_does_not_overtake_a_deletion(simulated):
     app = importlib.import_module(SCHEDULED)
     simulated.open_gate()
