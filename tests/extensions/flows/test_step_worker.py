@@ -135,6 +135,16 @@ def test_the_options_of_the_payload_hold_and_no_step_is_replaced(postroom, way):
         postroom.drain()
 
 
+def test_the_types_of_untyped_arguments_count_towards_max_bytes(postroom):
+    @job(max_bytes=20)
+    def index(pages) -> None:
+        do("ran")
+
+    flow("edit")(lambda run: run.step(index, {1, 2})).enqueue()
+    with pytest.raises(WrongPayload, match="its max_bytes is 20"):
+        postroom.drain()
+
+
 def test_a_periodic_job_and_an_async_one_are_steps_of_a_plain_flow(postroom):
     @job(every="1d")
     async def refresh() -> str:

@@ -200,7 +200,10 @@ class Queue(Generic[P]):
 
     def encode(self, payload: Any) -> bytes:
         """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
-        body = self.codec.encode(self.name, payload)
+        return self.check_size(self.codec.encode(self.name, payload))
+
+    def check_size(self, body: bytes) -> bytes:
+        """Returns an encoded payload, or raises WrongPayload if it exceeds ``max_bytes``."""
         if len(body) > self.max_bytes:
             raise WrongPayload(
                 f"the payload for queue {self.name!r} is {len(body)} bytes as JSON, its max_bytes is "

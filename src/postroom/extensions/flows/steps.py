@@ -125,7 +125,7 @@ class Items(Struct):
                 queue, payload = job.queue, job.payload_of(tuple(payload.args), payload.kwargs)
             message = new_message(queue, payload, "unpublished", priority=h.priority(own_headers), headers=headers)
             if job is not None and not job.is_flow:
-                message.body = with_shapes(job.function, payload, message.body)
+                message.body = queue.check_size(with_shapes(job.function, payload, message.body))
             if job is None and h.FAIR_KEY in own_headers:
                 message.headers[h.FAIR_KEY] = own_headers[h.FAIR_KEY]
             events.append((queue.name, message))
