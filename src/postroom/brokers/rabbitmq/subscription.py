@@ -227,6 +227,10 @@ class Subscription:
         name = topology.urgent(self.queue)
         if self.has_urgent is None:
             self.has_urgent = await topology.may_use(channel.connection, name)
+            if self.has_urgent:  # The first urgent publish creates that queue, at any time.
+                await topology.wait_until_started(channel.connection, name)
+            if channel is not self._channel:
+                raise BrokerError("its subscription has ended meanwhile")
         if not self.has_urgent or self._takes_urgent is (self._urgent is not None):
             return
         if self._urgent is None:

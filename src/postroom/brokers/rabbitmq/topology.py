@@ -44,6 +44,10 @@ RECENT: Final = {**STREAM, "x-max-length-bytes": 400_000_000}
 
 URGENT: Final = "postroom.urgent."
 
+CREATION_TIMEOUT: Final = 0.25
+"""Seconds in which a quorum queue starts after it has become visible. It usually takes about ten milliseconds."""
+CREATION_POLL_INTERVAL: Final = 0.05
+
 RESTART_TIMEOUT: Final = 5.0
 """Seconds that a node needs after its start to find its streams. Until then it reports them as not found."""
 
@@ -253,6 +257,18 @@ async def counts(connection: Connection, queue: str) -> tuple[int, int]:
             f"the queue {queue!r} does not exist in RabbitMQ: it is made when a worker or publisher uses it"
         )
     return numbers
+
+
+async def wait_until_started(connection: Connection, name: str) -> None:
+    """Waits for a queue that another process may be creating, until it has an event or a consumer, or for
+    ``CREATION_TIMEOUT``. Raises BrokerError.
+
+    RabbitMQ shows a new quorum queue as empty before it has started it. A subscription in that moment closes the
+    whole connection, so that the running events of all other queues would be redelivered."""
+    deadline = connection.loop.time() + CREATION_TIMEOUT
+    with suppress(NotPermitted):
+        while connection.loop.time() < deadline and await connection.counts(name) == (0, 0):
+            await asyncio.sleep(CREATION_POLL_INTERVAL)
 
 
 async def may_use(connection: Connection, name: str) -> bool:

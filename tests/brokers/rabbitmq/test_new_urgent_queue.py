@@ -1,0 +1,41 @@
+"""A subscription beside a publisher that is creating the urgent queue."""
+
+from contextlib import closing
+
+import pytest
+
+from postroom.base.wire.headers import URGENT
+from postroom.brokers.connect import connect
+from postroom.brokers.rabbitmq import topology
+from postroom.brokers.rabbitmq.amqp.connection import Connection
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, message, new_queue
+
+pytestmark = pytest.mark.rabbitmq
+
+
+@pytest.mark.medium
+def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, monkeypatch):
+    """A stopped Raft server prolongs the milliseconds in which a new queue is visible but has not started."""
+    queue, urgent_event = new_queue(), message(**{URGENT: True})
+    urgent_queue = topology.urgent(queue)
+    server = f"quorum_queues, {{'%2F_{urgent_queue}', node()}}"
+    counted, counts = [], Connection.counts
+
+    async def record_count(connection, name):
+        counted.append(name)
+        return await counts(connection, name)
+
+    monkeypatch.setattr(Connection, "counts", record_count)
+    monkeypatch.setattr(topology, "CREATION_TIMEOUT", PATIENCE)
+    with closing(connect(rabbit_node.url)) as broker, closing(Consumer(broker)) as consumer:
+        broker.publish(queue, [urgent_event], 0, 30)
+        rabbit_node.evaluate(f"ok = ra:stop_server({server})")
+        try:
+            consumer.subscribe(queue, 1)
+            eventually(lambda: consumer._lost or counted.count(urgent_queue) > 2)
+        finally:
+            rabbit_node.evaluate(f"ok = ra:restart_server({server})")
+        assert not consumer._lost
+        assert ids(consumer.next(queue, 1)) == [urgent_event.id]
