@@ -1,7 +1,9 @@
 """Whatever happens, in whatever order: a simple model says what each broker may do next, and every event's end."""
 
 import os
+import sys
 import time
+import traceback
 from typing import Any
 
 import pytest
@@ -177,6 +179,8 @@ class History(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Every event of the model is delivered, once, or is dead; and nothing else is."""
+        if isinstance(sys.exception(), Exception):
+            traceback.print_exc()  # Hypothesis hides the error if the same steps have passed before.
         if not hasattr(self, "model"):
             return
         try:

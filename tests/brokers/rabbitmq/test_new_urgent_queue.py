@@ -15,12 +15,9 @@ from tests.brokers.conformance.site import ids, message, new_queue
 pytestmark = pytest.mark.rabbitmq
 
 
-@pytest.mark.medium
-def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, monkeypatch):
-    """A stopped Raft server prolongs the milliseconds in which a new queue is visible but has not started."""
-    queue, urgent_event = new_queue(), message(**{URGENT: True})
-    urgent_queue = topology.urgent(queue)
-    server = f"quorum_queues, {{'%2F_{urgent_queue}', node()}}"
+@pytest.fixture
+def counted(monkeypatch):
+    """The queues that have been counted. A consumer waits for its urgent queue until that has an event."""
     counted, counts = [], Connection.counts
 
     async def record_count(connection, name):
@@ -29,6 +26,15 @@ def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, m
 
     monkeypatch.setattr(Connection, "counts", record_count)
     monkeypatch.setattr(topology, "CREATION_TIMEOUT", PATIENCE)
+    return counted
+
+
+@pytest.mark.medium
+def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, counted):
+    """A stopped Raft server prolongs the milliseconds in which a new queue is visible but has not started."""
+    queue, urgent_event = new_queue(), message(**{URGENT: True})
+    urgent_queue = topology.urgent(queue)
+    server = f"quorum_queues, {{'%2F_{urgent_queue}', node()}}"
     with closing(connect(rabbit_node.url)) as broker, closing(Consumer(broker)) as consumer:
         broker.publish(queue, [urgent_event], 0, 30)
         rabbit_node.evaluate(f"ok = ra:stop_server({server})")
@@ -39,3 +45,17 @@ def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, m
             rabbit_node.evaluate(f"ok = ra:restart_server({server})")
         assert not consumer._lost
         assert ids(consumer.next(queue, 1)) == [urgent_event.id]
+
+
+@pytest.mark.medium
+def test_a_consumer_that_has_left_during_the_wait_gets_no_event(rabbit_node, counted):
+    queue = new_queue()
+    with closing(connect(rabbit_node.url)) as broker, closing(Consumer(broker)) as consumer:
+        broker.declare(queue)
+        consumer.subscribe(queue, 2)
+        eventually(lambda: counted.count(topology.urgent(queue)) > 2)
+        consumer.unsubscribe(queue)
+        broker.publish(queue, [message()], 0, 30)
+        broker.publish(queue, [message(**{URGENT: True})], 0, 30)
+        eventually(lambda: not consumer._hold._subscriptions[queue]._align_lock.locked())
+        assert [delivery.returns for delivery in consumer.take(queue, 2)] == [0, 0]

@@ -150,6 +150,8 @@ class Subscription:
                     if limit is None:
                         return
                     await self._open(connection)
+                elif self.has_urgent is None and limit is not None:
+                    await self._find_urgent(connection)
                 elif self._limit == limit:
                     await self._align_urgent()
                     self._holding_back = False
@@ -221,22 +223,19 @@ class Subscription:
         if not self._may_not_take_urgent:
             self.has_urgent = self.has_urgent or None
 
-    async def _align_urgent(self) -> None:
-        channel = self._channel
-        assert channel is not None
+    async def _find_urgent(self, connection: Connection) -> None:
         name = topology.urgent(self.queue)
-        if self.has_urgent is None:
-            self.has_urgent = await topology.may_use(channel.connection, name)
-            if self.has_urgent:  # The first urgent publish creates that queue, at any time.
-                await topology.wait_until_started(channel.connection, name)
-            if channel is not self._channel:
-                raise BrokerError("its subscription has ended meanwhile")
+        self.has_urgent = await topology.may_use(connection, name)
+        if self.has_urgent:  # The first urgent publish creates that queue, at any time.
+            await topology.wait_until_started(connection, name)
+
+    async def _align_urgent(self) -> None:
         if not self.has_urgent or self._takes_urgent is (self._urgent is not None):
             return
         if self._urgent is None:
             self._urgent = self._next_tag()
             try:
-                await self._consume_from(name, self._urgent)
+                await self._consume_from(topology.urgent(self.queue), self._urgent)
             except NotPermitted:  # this closes the channel, so it is tried only once
                 self._may_not_take_urgent = True
                 raise
