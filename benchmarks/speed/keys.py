@@ -9,6 +9,8 @@ import os
 import subprocess
 import sys
 import time
+from operator import truediv
+from statistics import median
 from typing import Any
 
 from testbed import processes
@@ -28,6 +30,7 @@ SHAPES: dict[str, tuple[dict[str, Any], int]] = {
 JOBS = {"10 ms": (0.01, 4000, 0.9), "empty": (0.0, 30_000, 0.5)}  # seconds, backlog, and the least ratio
 LEVEL = 0.8  # of a rate, for what must not be slower
 WARM_UP, WINDOW = 0.7, 2.0
+PAIRS = 5  # of runs with empty jobs, whose rate follows the machine's changing speed
 MAX_NEIGHBOUR_WAIT = 20.0
 ROWS = dict.fromkeys(("rates", "neighbour", "cost"))
 
@@ -96,17 +99,20 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
     checkouts = {"this": PRODUCT} | ({"baseline": os.environ["BASELINE"]} if "BASELINE" in os.environ else {})
     for shape, (options, keys) in shapes.items():
         for job, (seconds, count, goal) in JOBS.items():
-            rates = {}
-            for name, source in checkouts.items():
-                with scene(broker) as here:
-                    site = Site(here, options, source)
-                    site.enqueue(count if options else 3 * count, keys, seconds)
-                    site.consumer()
-                    rates[name] = round(site.rate())
+            backlog = count if options else 3 * count
+            runs: dict[str, list[float]] = {name: [] for name in checkouts}
+            for _ in range(PAIRS if "baseline" in checkouts and not seconds else 1):
+                for name, source in checkouts.items():
+                    with scene(broker) as here:
+                        site = Site(here, options, source)
+                        site.enqueue(backlog, keys, seconds)
+                        site.consumer()
+                        runs[name].append(site.rate())
+            rates = {name: round(median(measured)) for name, measured in runs.items()}
             progress(f"{shape}, {job}: {rates}")
             result.note(**{f"{shape}, {job}": rates})
-            if "baseline" in rates:
-                ratio = rates["this"] / rates["baseline"]
+            if "baseline" in runs:
+                ratio = median(map(truediv, runs["this"], runs["baseline"]))
                 result.at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
 
 

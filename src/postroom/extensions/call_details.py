@@ -43,8 +43,8 @@ def with_details(arguments: dict[str, Any], positional: int) -> dict[str, Any]:
     return PayloadWithHeaders(arguments, {h.CALL_DETAILS: header.decode()})
 
 
-def details_in(headers: Headers) -> CallDetails | None:
-    return _decode(h.text(headers, h.CALL_DETAILS)) if h.CALL_DETAILS in headers else None
+def details_in(headers: Headers) -> CallDetails:
+    return _decode(h.text(headers, h.CALL_DETAILS))
 
 
 def _models_in(values: Iterable[tuple[str, Any]], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -2,7 +2,7 @@
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from contextvars import copy_context
 from functools import cached_property, partial
@@ -73,7 +73,11 @@ class DeclaredFunction:
             wrapper = wrapper.__wrapped__  # type: ignore[attr-defined]
         return wrapper is not self._defined
 
-    def call(self, /, *args: Any, **kwargs: Any) -> Any:
+    def call_directly(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Calls the function through its decorators, and returns whatever they return."""
+        return self.outermost()(*args, **kwargs)
+
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Calls the function from a synchronous worker. A plain decorator of an async function returns a coroutine,
         which runs on the workers' loop."""
         result = self.outermost()(*args, **kwargs)
@@ -81,7 +85,7 @@ class DeclaredFunction:
             return await_on_loop(result)
         return result
 
-    async def call_async(self, /, *args: Any, **kwargs: Any) -> Any:
+    async def call_async(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Calls the function from an async worker. A plain decorator runs on a thread, because it may block or start
         a loop of its own."""
         function = self.outermost()

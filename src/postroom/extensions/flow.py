@@ -159,10 +159,10 @@ class DeclareFlow(AssignQueue, frozen=True):
             if may_contain_sets(definition().queue.codec.type):
                 event = with_sorted_sets(event)
             args, kwargs = arguments.bind(event)
-            return call(run, *args, **kwargs)
+            return call((run, *args), kwargs)
 
         def consume(event: Any) -> Any:
-            return run_flow(definition(), partial(replay, declared.outermost()), event)
+            return run_flow(definition(), partial(replay, declared.call_directly), event)
 
         async def consume_async(event: Any) -> Any:
             return await run_async_flow(definition(), partial(replay, declared.call_async), event)

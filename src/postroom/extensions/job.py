@@ -163,12 +163,8 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
 
 def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
     """Returns the worker of a job's queue. Flows are imported only when one calls the job."""
-
-    def call_directly(*args: Any, **keywords: Any) -> Any:
-        return declared.outermost()(*args, **keywords)
-
     # A coroutine would run outside the transaction of ``once``, so the executor has to refuse it.
-    call = call_directly if is_once else declared.call
+    call = declared.call_directly if is_once else declared.call
 
     def consume(payload: Any) -> Any:
         headers = _headers()
@@ -177,7 +173,7 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
 
             return run_job(declared.function, call, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)
-        return call(*args, **keywords)
+        return call(args, keywords)
 
     async def consume_async(payload: Any) -> Any:
         headers = _headers()
@@ -186,7 +182,7 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
 
             return await run_job_async(declared.function, declared.call_async, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)
-        return await declared.call_async(*args, **keywords)
+        return await declared.call_async(args, keywords)
 
     worker = consume_async if inspect.iscoroutinefunction(declared.function) else consume
     name_after(worker, declared.function)

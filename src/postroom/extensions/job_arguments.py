@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NotRequired, get_args
 
@@ -141,10 +141,21 @@ class Arguments:
 
     def adapt(self, event: Message, clock: Callable[[], float]) -> bytes:
         """Implements ``Queue.adapt``."""
-        if self._is_periodic and h.CALL not in event.headers and list(fields_in(event.body) or ()) == ["due"]:
-            return b"{}"  # It is a Tick.
-        check_known(self._name, self._names, event, clock)
+        if h.CALL not in event.headers:
+            is_tick = self._is_periodic and list(fields_in(event.body) or ()) == ["due"]
+            return b"{}" if is_tick else event.body
+        try:
+            self._validate_names(event.body)
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            check_known(self._name, self._names, event, clock)
         return event.body
+
+    @cached_property
+    def _validate_names(self) -> Callable[[bytes], object]:
+        """A decoder that refuses a body with an unknown argument. It is much faster than ``check_known``."""
+        fields = [(name, msgspec.Raw, None) for name in self._names]
+        names = msgspec.defstruct("Names", fields, forbid_unknown_fields=True, gc=False)
+        return msgspec.json.Decoder(names).decode
 
     def keywords(self, payload: Any) -> Mapping[str, Any]:
         """Returns the arguments for the function. Raises Bury if one of them would be a marker."""
@@ -156,9 +167,9 @@ class Arguments:
     def as_called(self, payload: Any, headers: Headers) -> tuple[list[Any], Mapping[str, Any]]:
         """Returns the positional arguments and the keywords for a job's function. Raises as ``keywords`` does."""
         keywords = self.keywords(payload)
-        details = details_in(headers)
-        if details is None:
+        if h.CALL_DETAILS not in headers:
             return [], keywords
+        details = details_in(headers)
         details.unset_fields(keywords)
         remaining = dict(keywords)
         names = takewhile(keywords.__contains__, self._positional[: details.positional])

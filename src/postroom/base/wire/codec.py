@@ -150,7 +150,7 @@ class Codec(Generic[P]):
             # Fields may come under their names and under their aliases. pydantic can do this since 2.11.
             version = tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))
             self._names = {"by_alias": True, "by_name": True} if version >= (2, 11) else {}
-        self._decode: Callable[[bytes], Any]
+        self._decode: Callable[[bytes], P]
         try:
             if self._contains_models:
                 self._adapter = sys.modules["pydantic"].TypeAdapter(type)
@@ -225,7 +225,7 @@ class Codec(Generic[P]):
         try:
             if self._pydantic:
                 return cast(P, self.type.model_validate_json(body, **self._names))
-            return cast(P, self._decode(body))
+            return self._decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise self._mismatch(error) from None
 

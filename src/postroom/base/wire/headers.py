@@ -89,12 +89,9 @@ TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
 """The headers with text for people. They may be truncated to make the headers fit."""
 
 
-_ONLY_CALL: Final = {CALL: True}
-
-
 def are_usual(headers: Mapping[str, Header]) -> bool:
     """Returns whether an event has no header but that of ``enqueue``. Most have none other, and skip many checks."""
-    return not headers or headers == _ONLY_CALL
+    return not headers or (len(headers) == 1 and CALL in headers)
 
 
 def without_middle(text: str, limit: int) -> str:

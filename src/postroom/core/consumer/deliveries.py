@@ -202,7 +202,7 @@ class Deliveries:
                 self.settlement.give_id(event)
             elif queue.order is not None:
                 queue.order.arrived(event)
-            elif delivery.returns or delivery.message.headers or event.state is not InFlightState.WAITING:
+            elif event.state is not InFlightState.WAITING or h.BURYING in delivery.message.headers:
                 self._turn(event)
             else:
                 self._admit(event, queue)

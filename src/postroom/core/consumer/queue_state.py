@@ -116,7 +116,8 @@ class QueueState:
 
     def add(self, event: InFlightEvent) -> None:
         headers = event.delivery.message.headers
-        if not h.are_usual(headers) and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
+        has_own_limit = h.TIMEOUT in headers or h.HARD_TIMEOUT in headers
+        if has_own_limit and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
             self.timing.had_long_limit = True
         self.waiting.add(event)
 

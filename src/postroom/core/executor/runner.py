@@ -115,7 +115,7 @@ class QueueRunner:
         attempt = Attempt(self.name, (item,), events, payload, self.clock, restart_time_limit, self.is_stopping)
         running.set(attempt)
         returned = self.handler(attempt)
-        return self.deliver_result(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
+        return self.deliver_result(attempt, returned) if h.awaits_result(item.headers) else None
 
     def call(self, attempt: Attempt) -> Any:
         """Makes ``attempt`` the running one of the current context, and returns what the handler returns for it."""

@@ -160,7 +160,7 @@ def _prepare_job(
 ) -> Prepared:
     event = current_attempt().messages[0]
     args, keywords = arguments.as_called(with_shapes_restored(function, payload, event.body), event.headers)
-    return function, partial(call, *args, **keywords)
+    return function, partial(call, args, keywords)
 
 
 def _for_job(function: Callable[..., Any]) -> StepWorker:
