@@ -55,12 +55,14 @@ REWORDED = {
 STATE_WORDS = {
     r" ok (?=… ms$|…$)": " succeeded in ",
     r"^(QUEUE .*)IN HAND  RUNNING FOR  CONSUMERS  DELAYED(.*\n)(?:(?!```|\$ ).*\n)+": (
-        r"\1RUNNING  RUNNING FOR  CONSUMERS  RETRYING  SCHEDULED\2…\n"
+        r"\1RUNNING  RUNNING FOR  WORKERS  RETRYING  SCHEDULED\2…\n"
     ),
     r"^(attempt \d+: )?consumed\b": r"\1succeeded",
     r"^(state +dead), buried": r"\1, died",
+    r"^(\d+) event(s? of \S+ (?:deleted|retried))$": r"\1 job\2",
+    r"^published(?=  +…$)": "enqueued",
 }
-"""Patterns of the output that shows the dashboard's words for states since 0.5, and their replacements."""
+"""Patterns of the output that says "job" or the dashboard's word for a state since 0.5, and their replacements."""
 
 
 def run(short: bool = False, row: str | None = None) -> Result:

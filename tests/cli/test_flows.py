@@ -106,4 +106,4 @@ def test_a_cancelled_flow_says_so(charged: list[int], capsys: pytest.CaptureFixt
 
 def test_timers_are_not_retries(charged: list[int], capsys: pytest.CaptureFixture[str]) -> None:
     assert printed(capsys, "queues", "plans.signals").splitlines()[1].split()[5:7] == ["0", "0"]  # no timers
-    assert printed(capsys, "retry", "plans.signals", "--all").startswith("0 events")
+    assert printed(capsys, "retry", "plans.signals", "--all").startswith("0 jobs")

@@ -51,7 +51,7 @@ def test_help_names_every_verb() -> None:
 def test_help_explains_a_state(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["help", "stuck"]) == 0
     explained = capsys.readouterr().out
-    assert "no consumer has finished one for 180 s" in explained
+    assert "no worker has finished one for 180 s" in explained
     assert "](" not in explained
     assert main(["help", "[stuck]"]) == 0  # as it stands in an alert
     assert capsys.readouterr().out == explained

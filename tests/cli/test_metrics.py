@@ -50,11 +50,11 @@ def accepted(text: str) -> None:
 @pytest.mark.slow
 def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
     stage.broker.declare("plain")
-    assert command(stage, "running", "plain") == "no consumer runs: postroom worker starts one\n"
+    assert command(stage, "running", "plain") == "no worker runs: postroom worker starts one\n"
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.broker.figures("plain").consumers == 1)
     consumer.send_signal(signal.SIGSTOP)
-    says = "not every consumer of plain has answered within 2 s: try again, or see postroom check worker\n"
+    says = "not every worker of plain has answered within 2 s: try again, or see postroom check worker\n"
     assert command(stage, "running", "plain", err=says) == ""
 
 
@@ -62,13 +62,13 @@ def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
 def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
     (event,) = stage.publish("unhurried", {"do": "gate"})
     stage.consumer("--queue", "unhurried")
-    stage.until(lambda: "The worker of" in command(stage, "running", "unhurried"))
+    stage.until(lambda: " is here:" in command(stage, "running", "unhurried"))
     shown = command(stage, "running", "unhurried")
-    assert f"The worker of {event} is here:\n  File " in shown
+    assert f"The job {event} is here:\n  File " in shown
     assert "in gate" in shown
     assert command(stage, "stop", "unhurried", event) == f"{event} is being stopped, and will be a dead letter\n"
     stage.until(lambda: stage.dead("unhurried"))
-    why = f"no consumer can stop {event} of unhurried: it has ended, waits in the queue, or runs in a batch\n"
+    why = f"no worker can stop {event} of unhurried: it has ended, waits in the queue, or runs in a batch\n"
     assert command(stage, "stop", "unhurried", event, err=why, status=1) == ""
 
 

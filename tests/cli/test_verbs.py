@@ -34,15 +34,13 @@ def test_publish_peek_and_queues_tell_the_same(project: Project) -> None:
 
 def test_publish_streams_lines_and_stops_at_a_bad_one(project: Project) -> None:
     lines = "".join(f'{{"email": "x", "team": {n}}}\n' for n in range(2500))
-    assert (
-        project.ok("publish", project.invites, stdin=lines + "\n") == f"2,500 events published to {project.invites}\n"
-    )
+    assert project.ok("publish", project.invites, stdin=lines + "\n") == f"2,500 jobs enqueued in {project.invites}\n"
     refused = project.command("publish", project.invites, stdin=f'{TEAM_7}\n\n{{"email": 3}}\n{TEAM_7}\n')
     assert refused.status == 1
-    assert re.fullmatch(r"postroom: line 3: .*`str`.*\. 1 event published, this line .*not\n", refused.err)
+    assert re.fullmatch(r"postroom: line 3: .*`str`.*\. 1 job enqueued, this line .*not\n", refused.err)
     refused = project.command("publish", project.invites, stdin=f"{TEAM_7}\n{{\n")
     assert "line 2: not JSON" in refused.err
-    assert "1 event published" in refused.err
+    assert "1 job enqueued" in refused.err
     assert project.figures(project.invites)["ready"] == 2502
 
 
@@ -56,7 +54,7 @@ def test_publish_reads_files_as_other_programs_save_them(local: Project, encodin
     env = {**local.environment, "PYTHONIOENCODING": "ascii"}
     done = subprocess.run(["sh", "-c", command], cwd=local.folder, env=env, capture_output=True, timeout=PATIENCE)
     published, *events = done.stdout.decode("ascii").splitlines()
-    assert published == f"2 events published to {local.invites}", done.stderr
+    assert published == f"2 jobs enqueued in {local.invites}", done.stderr
     assert [json.loads(event)["payload"]["email"] for event in events] == ["zoë", "ada@example.com"]
 
 
@@ -67,7 +65,7 @@ def test_publish_says_that_each_line_is_one_event(local: Project, value: object,
     if isinstance(value, dict) and indent is None:
         assert published.status == 0
     else:
-        assert re.search(r"line 1: .*; each line is one event .* 0 events published", published.err)
+        assert re.search(r"line 1: .*; each line is one job .* 0 jobs enqueued", published.err)
 
 
 @pytest.mark.medium
@@ -92,7 +90,7 @@ def test_delayed_events_are_taken_back_by_the_beginning_of_their_ids(local: Proj
         local.ok("publish", local.invites, "--event-id", event, "--delay", "60", TEAM_7)
     refused = local.command("cancel", local.invites, "report-")
     assert (refused.status, refused.out) == (1, "")
-    assert "2 delayed events begin with report-, report-7 and report-8 among them" in refused.err
+    assert "2 delayed jobs begin with report-, report-7 and report-8 among them" in refused.err
     assert local.ok("cancel", local.invites, "report") == "report is cancelled\n"
     assert local.ok("cancel", local.invites, "report-7") == "report-7 is cancelled\n"
     assert local.ok("cancel", local.invites, "rep") == "report-8 is cancelled\n"
@@ -109,7 +107,7 @@ def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     assert re.search(r" 2  ValueError: no team \S*13 +\{.*13\}", shown)
     assert re.search(r"planned .* 1  \S  ", shown)
     assert shown.endswith("13\n")  # the traceback
-    assert local.ok("retry", local.invites, "--all") == f"3 events of {local.invites} are due\n"
+    assert local.ok("retry", local.invites, "--all") == f"3 jobs of {local.invites} are due\n"
     workers = local.folder / "shop" / "workers.py"
     workers.write_text(workers.read_text().replace("== 13", "== 0"))
     local.consume_until(lambda: local.look(local.invites).delayed == 1 and local.empty(local.invites))
@@ -124,7 +122,7 @@ def test_events_that_a_limit_has_put_off_run_now_after_it_is_raised(local: Proje
     sent = [Message(new_id(), b"1", {}, 0.0), Message(new_id(), b"1", {PUT_OFF: 1}, 0.0)]
     broker.publish(local.invites, sent, 3600, 30)
     broker.close()
-    assert local.ok("retry", local.invites, "--all") == f"1 event of {local.invites} is due\n"
+    assert local.ok("retry", local.invites, "--all") == f"1 job of {local.invites} is due\n"
 
 
 @pytest.mark.parametrize("command", [("retry", "--all"), ("search", "--retry", "--yes", "--queue")])
@@ -134,7 +132,7 @@ def test_the_retry_of_a_celery_task_runs_now_but_a_countdown_stays(local: Projec
     sent = [Message(new_id(), body % count, {NAME: "pay"}, 0.0) for count in (0, 1, 2)]
     broker.publish(local.invites, sent, 3600, 30)
     broker.close()
-    assert f"2 events of {local.invites}" in local.ok(*command, local.invites)
+    assert f"2 jobs of {local.invites}" in local.ok(*command, local.invites)
     assert local.look(local.invites).ready == 2
 
 
@@ -147,11 +145,11 @@ def test_purge_says_how_many(project: Project) -> None:
     assert project.on_terminal("purge_queue", project.invites, typed="n\n").status == 1
     assert project.figures(project.invites)["ready"] == 3
     shown = project.on_terminal("purge_queue", project.invites, typed="y\n")
-    assert "Delete 3 events of" in shown.out
-    assert own_events(shown.out).endswith(f"3 events of {project.invites} deleted\n")
+    assert "Delete 3 jobs of" in shown.out
+    assert own_events(shown.out).endswith(f"3 jobs of {project.invites} deleted\n")
     assert project.figures(project.invites)["ready"] == 0
     told = project.ok("purge_queue", project.invites, "--yes")
-    assert own_events(told) == f"0 events of {project.invites} deleted\n"
+    assert own_events(told) == f"0 jobs of {project.invites} deleted\n"
 
 
 @pytest.mark.medium
@@ -159,14 +157,14 @@ def test_purge_all(project: Project) -> None:
     project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
     for words in ((), ("--all", project.invites)):
         assert "either one queue or --all" in project.command("purge_queue", *words, "--yes").err
-    assert f"3 events of {project.invites} deleted\n" in project.ok("purge_queue", "--all", "--yes")
+    assert f"3 jobs of {project.invites} deleted\n" in project.ok("purge_queue", "--all", "--yes")
     assert project.figures(project.invites)["ready"] == 0
 
 
 def own_events(told: str) -> str:
     """Without the line on delayed events, which those of other tests on a shared broker bring about."""
     return told.replace(
-        "delayed events are not deleted, because RabbitMQ does not store them by queue: they will still arrive\n", ""
+        "delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive\n", ""
     )
 
 
@@ -175,11 +173,11 @@ def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None
     project.ok("publish", project.invites, TEAM_7, "--delay", "120")
     told = project.ok("purge_queue", project.invites, "--yes")
     if not project.broker.startswith("amqp"):
-        assert told == f"2 events of {project.invites} deleted\n"
+        assert told == f"2 jobs of {project.invites} deleted\n"
     else:
-        assert "1 event of" in told
+        assert "1 job of" in told
         assert "will still arrive" in told
-        assert "scheduled events of all queues together: " in project.ok("queues", project.invites)
+        assert "scheduled jobs of all queues together: " in project.ok("queues", project.invites)
 
 
 @pytest.mark.medium

@@ -179,7 +179,7 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
             consumer.send_signal(signal.SIGUSR1)
             assert consumer.wait(PATIENCE) == 0
     ended = site.python("-m", "django", "purge_queue", "--all", "--yes", "--skip-checks", cwd=site.data)
-    assert ended.stdout == "0 events of a deleted\n0 events of b deleted\n", ended.stderr
+    assert ended.stdout == "0 jobs of a deleted\n0 jobs of b deleted\n", ended.stderr
 
 
 @pytest.mark.medium

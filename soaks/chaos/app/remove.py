@@ -35,9 +35,7 @@ def main(queue: str, *actions: str) -> None:
 def act_on_search(action: Literal["cancel", "drop"], queue: str) -> None:
     write(Remove(time.monotonic(), removal := secrets.token_hex(6), action, queue))
     found, notes = search_for(ADA, "--queue", queue, f"--{action}", "--yes")
-    count = (
-        int(re.findall(rf"^(\d+) events? of {queue} (?:cancelled|dropped)", notes, re.MULTILINE)[0]) if found else 0
-    )
+    count = int(re.findall(rf"^(\d+) jobs? of {queue} (?:cancelled|dropped)", notes, re.MULTILINE)[0]) if found else 0
     write(Removed(time.monotonic(), removal, found, count))
 
 

@@ -1,10 +1,10 @@
-"""Cancels events that have not started, and waiting or sleeping flows. ``postroom peek Q`` lists waiting events.
+"""Cancels jobs that have not started, and waiting or sleeping flows. ``postroom peek Q`` lists waiting jobs.
 
-A unique prefix of the id is enough if the event is among at most 10,000 delayed ones. Use ``postroom stop`` for
-running events.
+A unique prefix of the id is enough if the job is among at most 10,000 delayed ones. Use ``postroom stop`` for running
+jobs.
 
-The exit status is 1 if an event has run, is running, or does not exist. On RabbitMQ, an unknown or finished event
-counts as cancelled.
+The exit status is 1 if a job has run, is running, or does not exist. On RabbitMQ, an unknown or finished job counts
+as cancelled.
 
 Name the application, so that Django's tasks and Celery's results learn of the cancellation too.
 """
@@ -26,7 +26,7 @@ MAX_DELAYED = 10_000  # if more events are delayed, ids must be given in full
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue")
-    parser.add_argument("ids", metavar="ID", nargs="+", help="the event's id, or its beginning")
+    parser.add_argument("ids", metavar="ID", nargs="+", help="the job's id, or its beginning")
     add_reason(parser)
 
 
@@ -67,7 +67,7 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
         status = 1
         if len(ids) > 1:
             those = f"{safe(ids[0])} and {safe(ids[1])} among them"
-            show(f"{len(ids)} delayed events begin with {safe(given)}, {those}: give more of the id", file=sys.stderr)
+            show(f"{len(ids)} delayed jobs begin with {safe(given)}, {those}: give more of the id", file=sys.stderr)
         else:
             show(f"{safe(given)} of {args.name} {failed}", file=sys.stderr)
     return status

@@ -1,4 +1,4 @@
-"""Lists all problems, or checks consumers, queues, workers, the outbox or live servers, as a Nagios plugin.
+"""Lists all problems, or checks workers, queues, the outbox or live servers, as a Nagios plugin.
 
 The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL, and 3 for UNKNOWN or wrong usage. The first line has the
 performance data. A message names the queue, the problem, the state in brackets, and the command to run next. Each
@@ -6,15 +6,15 @@ check of queues reports some of the problems that ``problems`` finds.
 
 ``problems`` is OK if the dashboard lists no problem.
 
-``consumers`` checks that each queue that has a worker has a consumer and is not paused.
+``consumers`` checks that each queue whose jobs the application can run has a worker and is not paused.
 
-``queues`` checks that the waiting events will be finished soon, consumers make progress, not every event fails, there
-are no dead letters, and no schedule, flow or pause is overdue.
+``queues`` checks that the waiting jobs will be finished soon, workers make progress, not every job fails, there are
+no dead letters, and no schedule, flow or pause is overdue.
 
-``worker`` checks that the consumers respond and receive the events that wait for them, no event has run for longer
-than half of its timeout, few attempts fail, no executor leaks memory, and deploys cut off no job.
+``worker`` checks that the workers respond and receive the jobs that wait for them, no job has run for longer than
+half of its timeout, few attempts fail, no executor leaks memory, and deploys cut off no job.
 
-``outbox`` is OK if no event has waited there for long, and a relay runs.
+``outbox`` is OK if no job has waited there for long, and a relay runs.
 
 ``live`` is OK if the live servers respond and are receiving from the broker.
 """
@@ -75,13 +75,13 @@ def add_arguments(parser: Any) -> None:
         metavar="W,C",
         type=_pair,
         help="WARNING and CRITICAL thresholds for the estimated drain time of a new backlog, in seconds; by default "
-        "the worker's own, or 120,240",
+        "the job's own, or 120,240",
     )
     parser.add_argument(
         "--steady",
         metavar="W,C",
         type=_pair,
-        help="the same for an older backlog; by default the worker's own, or 30,60",
+        help="the same for an older backlog; by default the job's own, or 30,60",
     )
     empty = "a backlog counts as a burst if the queue was empty within this time"
     add_seconds(parser, "--steady-after", Bounds().steady_after, empty)
@@ -89,7 +89,7 @@ def add_arguments(parser: Any) -> None:
         parser,
         "--stuck",
         Bounds().stuck,
-        "how long consumers may finish none of the waiting events before the queue can be reported as stuck, which "
+        "how long workers may finish none of the waiting jobs before the queue can be reported as stuck, which "
         "is CRITICAL (longer for slow or rate-limited queues)",
     )
     parser.add_argument(
@@ -100,7 +100,7 @@ def add_arguments(parser: Any) -> None:
         help="WARNING if there are more dead letters than this; %(default)s by default",
     )
     warning, critical = OUTBOX_BOUNDS
-    add_seconds(parser, "--warning", warning, "only for outbox: WARNING if an event has waited longer")
+    add_seconds(parser, "--warning", warning, "only for outbox: WARNING if a job has waited longer")
     add_seconds(
         parser,
         "--critical",

@@ -41,39 +41,38 @@ def add_consumer_options(parser: Any, is_worker: bool) -> None:
         "--grace",
         metavar="SECONDS",
         type=seconds,
-        help=f"time for running events to finish at shutdown; by default {default_grace(is_worker):g}, "
+        help=f"time for running jobs to finish at shutdown; by default {default_grace(is_worker):g}, "
         "or unlimited while a Celery task runs",
     )
     parser.add_argument(
         "--kill-after",
         metavar="SECONDS",
         type=seconds,
-        help=f"time from an event's timeout or cancellation until its executor may be killed; "
+        help=f"time from a job's timeout or cancellation until its executor may be killed; "
         f"{KILL_AFTER:g} by default, or --grace if less. A hard_timeout or Celery's time_limit takes precedence",
     )
     parser.add_argument(
         "--no-fork", action="store_true", help="import the application in each executor, instead of forking executors"
     )
     parser.add_argument(
-        "--each", action="store_true", help="print a line for each finished event, even if stdout is not a terminal"
+        "--each", action="store_true", help="print a line for each finished job, even if stdout is not a terminal"
     )
     parser.add_argument(
         "--json",
         action="store_true",
-        help="log one JSON object per line, with time, level and message, and if known queue, event, attempt, "
-        "next_try, logger and exception",
+        help="log one JSON object per line, with time, level and message, and if known queue, event (the job's "
+        "id), attempt, next_try, logger and exception",
     )
     parser.add_argument(
         "--verbose",
         action="store_true",
-        help="also log a line for each finished event. Payloads are not logged, but exception messages can quote "
-        "them",
+        help="also log a line for each finished job. Arguments are not logged, but exception messages can quote them",
     )
     parser.add_argument(
         "--health",
         metavar="[HOST:]PORT",
         type=address,
-        help="serve GET /healthz: 200, or 503 if events have waited for this consumer for a minute and none has "
+        help="serve GET /healthz: 200, or 503 if jobs have waited for this worker for a minute and none has "
         "arrived, or if that check hangs. With --in-process, always 200",
     )
     parser.add_argument(
@@ -84,7 +83,7 @@ def add_consumer_options(parser: Any, is_worker: bool) -> None:
     parser.add_argument(
         "--in-process",
         action="store_true",
-        help="run the workers in this process, for debuggers or coverage: without most timeouts, reloading or status "
+        help="run the jobs in this process, for debuggers or coverage: without most timeouts, reloading or status "
         "reports",
     )
 
@@ -117,9 +116,7 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
     sized = bool(pool_flags(args) or args.concurrency)
     if sized and args.in_process:
-        raise UsageError(
-            "--in-process runs one event at a time, in this process: leave out --processes and --threads"
-        )
+        raise UsageError("--in-process runs one job at a time, in this process: leave out --processes and --threads")
     app = application_for(args)
     if args.loglevel is not None:
         os.environ["CELERY_LOG_LEVEL"] = args.loglevel  # Celery passes it to its own processes in this way

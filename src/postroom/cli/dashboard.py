@@ -1,4 +1,4 @@
-"""Serves the web dashboard, where you can inspect queues and consumers and retry failed events, until SIGTERM.
+"""Serves the web dashboard, where you can inspect queues and workers and retry failed jobs, until SIGTERM.
 
 It needs the extra ``postroom[dashboard]``. A Django project serves the dashboard itself.
 

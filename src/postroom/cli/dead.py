@@ -8,7 +8,7 @@ those of a queue, and ``dead show Q ID`` shows one with its payload and tracebac
 them. Select them by id (a unique prefix is enough) or with a flag. With ``--error``, ``--payload`` or ``--name`` you
 can omit Q to search all queues.
 
-If ``requeue`` is interrupted on RabbitMQ, nothing is lost, but up to 500 events may be both in their queue and among
+If ``requeue`` is interrupted on RabbitMQ, nothing is lost, but up to 500 jobs may be both in their queue and among
 the dead letters.
 """
 
@@ -193,7 +193,7 @@ def _page(message: Message) -> str:
         f"reason        {first_line(dead_letter.reason)}",
         f"attempts      {dead_letter.attempts}"
         + (f", of which {dead_letter.crashes} killed the executor" if dead_letter.crashes else ""),
-        f"published     {moment(dead_letter.published)}",
+        f"enqueued      {moment(dead_letter.published)}",
         f"first failed  {moment(dead_letter.first_failed)}",
     ]
     last = h.text(message.headers, h.LAST_ERROR)

@@ -2,7 +2,7 @@
 
 The value matches as a whole, also within texts, ignoring case: ada@example.com does not match nada@example.com.
 FIELD=VALUE matches that field, or that literal text. Without ``--yes``, the command first shows what it found.
-``postroom search VALUE`` lists the events.
+``postroom search VALUE`` lists the jobs.
 
 The exit status is 1 if a place could not be fully searched or erased. The JSON object has ``found`` or ``erased``
 with the number for each place, ``left`` and ``never_reached``.

@@ -1,8 +1,8 @@
-"""Shows one event: its state, payload, attempts and log, the event that published it, and those that it published.
+"""Shows one job: its state, payload, attempts and log, the job that enqueued it, and those that it enqueued.
 
-The beginning of an id is enough if the event waits, is dead or has finished recently.
+The beginning of an id is enough if the job waits, is dead or has finished recently.
 
-The exit status is 1 if nothing is known about the event.
+The exit status is 1 if nothing is known about the job.
 """
 
 from typing import Any
@@ -29,7 +29,7 @@ TIMEOUT = 10.0
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", nargs="?", default="", help="the queue; without it, all queues")
-    parser.add_argument("id", metavar="ID", help="the event's id, or its beginning")
+    parser.add_argument("id", metavar="ID", help="the job's id, or its beginning")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
 
 
@@ -39,7 +39,7 @@ def run(args: Any) -> None:
         require_queue(broker, args.name)
     story = find_event_story(broker, args.name, args.id, TIMEOUT)
     if story.now is None:
-        raise PostroomError(" ".join([f"nothing is known about the event {story.id!r}.", *story.gaps]))
+        raise PostroomError(" ".join([f"nothing is known about the job {story.id!r}.", *story.gaps]))
     show(json_line(_fields(story)) if args.json else _page(story))
 
 
@@ -75,8 +75,8 @@ def _page(story: EventStory) -> str:
         "name": now.name,
         "state": f"{state_of(now)}, {now.time_label} {moment(now.at)}",
         "error": first_line(now.error),
-        "published": moment(story.published) if story.published else "",
-        "published by": " ".join(story.parent).strip(),
+        "enqueued": moment(story.published) if story.published else "",
+        "enqueued by": " ".join(story.parent).strip(),
         "steps": typed(f"postroom flows {story.queue} {story.id}") if story.is_flow else "",
         **story.fields,
     }
@@ -88,7 +88,7 @@ def _page(story: EventStory) -> str:
         lines += _attempt(attempt)
     if not any(each.traceback for each in story.attempts):
         lines += _section("latest traceback", safe_lines(h.text(now.headers, h.TRACEBACK)))
-    lines += _section("it has published", hit_table(story.children.hits))
+    lines += _section("it has enqueued", hit_table(story.children.hits))
     return "\n".join([*lines, *(["", *map(safe, story.gaps)] if story.gaps else [])])
 
 

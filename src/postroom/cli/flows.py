@@ -1,7 +1,7 @@
 """Shows unfinished flows: their state, how long they have been in it, and what they wait for.
 
-Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow, and with a whole
-id also after its end. A flow that has not begun yet is an ordinary event: see ``postroom peek Q``.
+Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow, and with a whole id
+also after its end. A flow that has not begun yet is an ordinary job: see ``postroom peek Q``.
 """
 
 from typing import Any

@@ -44,7 +44,7 @@ def add_pool_size(parser: Any) -> None:
         metavar="N",
         type=up_to(256),
         help="non-dedicated queues share a pool of at most N executors (1-256); with only --threads, one per core, "
-        "or just one for deploy kubernetes. A queue may be split off, as when its worker needs the main thread",
+        "or just one for deploy kubernetes. A queue may be split off, as when its code needs the main thread",
     )
     parser.add_argument(
         "--threads",
@@ -64,7 +64,7 @@ def add_consumer_choice(parser: Any) -> None:
         "--grace",
         metavar="SECONDS",
         type=seconds,
-        help=f"time for running events to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or "
+        help=f"time for running jobs to finish at shutdown. By default it is {DEFAULT_GRACE:g}, or "
         f"{WORKER_GRACE:g} with --worker, or the longest timeout that a job declares, up to an hour. "
         "Celery's tasks get an hour",
     )
@@ -118,6 +118,6 @@ def confirmed(question: str, yes: bool) -> bool:
     if yes:
         return True
     if not sys.stdin.isatty():
-        raise UsageError("this deletes events for good: without a terminal to ask on, add --yes")
+        raise UsageError("this deletes jobs for good: without a terminal to ask on, add --yes")
     show(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")

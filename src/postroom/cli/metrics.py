@@ -1,4 +1,4 @@
-"""Prints the metrics of the queues, of the consumers on all hosts and of the outbox, in Prometheus's text format."""
+"""Prints the metrics of the queues, of the workers on all hosts and of the outbox, in Prometheus's text format."""
 
 import asyncio
 import signal
@@ -48,7 +48,7 @@ def run(args: Any) -> None:
             return
         if not history.wait(READ_TIMEOUT):
             why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
-            show(f"postroom: what the consumers have counted cannot be read: {why}", file=sys.stderr)
+            show(f"postroom: what the workers have counted cannot be read: {why}", file=sys.stderr)
         show(prometheus_text(broker, history, finder), end="")
     finally:
         history.close()

@@ -1,11 +1,11 @@
-"""Moves events and dead letters from another broker into this one.
+"""Moves jobs and dead letters from another broker into this one.
 
 Without Q, queues that the application does not declare may be left behind on RabbitMQ and in Celery's broker.
 
-The checkpoints of flows and the stored results move too. A request becomes a normal event.
+The checkpoints of flows and the stored results move too. A request becomes a normal job.
 
-Stop the workers of the other broker first. You can interrupt the command and run it again: no event is lost, and up
-to 500 may be duplicated, with the same id.
+Stop the workers of the other broker first. You can interrupt the command and run it again: no job is lost, and up to
+500 may be duplicated, with the same id.
 """
 
 from pathlib import Path

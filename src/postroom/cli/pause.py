@@ -1,6 +1,6 @@
-"""Stops the consumption of a queue on all machines, until you run resume. Publishing continues.
+"""Stops starting the jobs of a queue on all machines, until you run resume. You can still enqueue jobs.
 
-Running events finish, and the pause lasts across restarts. The warning about a forgotten pause names you and your
+Running jobs finish, and the pause lasts across restarts. The warning about a forgotten pause names you and your
 ``--reason``.
 """
 

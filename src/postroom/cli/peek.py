@@ -1,9 +1,9 @@
-"""Shows the events that wait in a queue, without consuming them.
+"""Shows the jobs that wait in a queue, without running them.
 
-With ``--delayed``, shows the events that are not due yet, soonest first, with their last errors.
+With ``--delayed``, shows the jobs that are not due yet, soonest first, with their last errors.
 
-On RabbitMQ the events are hidden from consumers meanwhile, and those in shards are not shown. An event that was
-peeked at twice may run in isolation, so do not peek repeatedly at urgent events.
+On RabbitMQ the jobs are hidden from workers meanwhile, and those in shards are not shown. A job that was peeked at
+twice may run in isolation, so do not peek repeatedly at urgent jobs.
 """
 
 import time
@@ -26,8 +26,8 @@ MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("-n", metavar="N", type=positive, default=10, help="how many; %(default)s by default")
-    parser.add_argument("--delayed", action="store_true", help="show the events that are not due yet")
-    parser.add_argument("--json", action="store_true", help="print one JSON object per event, with its headers")
+    parser.add_argument("--delayed", action="store_true", help="show the jobs that are not due yet")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per job, with its headers")
 
 
 def run(args: Any) -> None:
@@ -42,7 +42,7 @@ def run(args: Any) -> None:
     else:
         rows = [_row(args.name, message) for message in messages]
         heads = ("ID", "AGE", "ATTEMPT", "PAYLOAD")
-        nothing = f"no event is ready in {args.name}; --delayed shows those that wait for a retry or for their time"
+        nothing = f"no job is ready in {args.name}; --delayed shows those that wait for a retry or for their time"
         show(table(heads, rows, right=(1, 2), fit=True) or nothing)
 
 
@@ -53,7 +53,7 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
     else:
         rows = [_delayed_row(args.name, seconds, each) for seconds, each in events]
         heads = ("ID", "DUE IN", "ATTEMPT", "LAST ERROR", "PAYLOAD")
-        show(table(heads, rows, right=(1, 2), fit=True) or f"no event of {args.name} is retrying or scheduled")
+        show(table(heads, rows, right=(1, 2), fit=True) or f"no job of {args.name} is retrying or scheduled")
         tracebacks: dict[tuple[str, ...], str] = {}
         for _, each in events:
             if traceback := h.text(each.headers, h.TRACEBACK).rstrip():

@@ -1,15 +1,15 @@
-"""Runs the workers of one or more queues until SIGTERM or Ctrl-C.
+"""Runs the jobs of one or more queues until SIGTERM or Ctrl-C.
 
-By default it runs one event of each queue at a time, as Zulip does; ``worker`` runs as many jobs as it can.
-Choose the queues with --all, --shared, --queue or -Q.
+By default it runs one job of each queue at a time, as Zulip does; ``worker`` runs as many as it can. Choose the
+queues with --all, --shared, --queue or -Q.
 
 SIGUSR1 acts like SIGTERM. A second SIGTERM, or SIGQUIT, ends the grace period.
 
 SIGHUP reloads your code: new executors take over when they are ready, and if they cannot start, the old code keeps
 running. A process that was started in a terminal stops on SIGHUP instead.
 
-Restart the consumer after upgrading Postroom. Otherwise it may stop gracefully with status 1 when it next imports
-your code.
+Restart the worker after upgrading Postroom. Otherwise it may stop gracefully with status 1 when it next imports your
+code.
 """
 
 import os
@@ -26,7 +26,7 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
     which.add_argument("--queue_name", metavar="Q", help="Zulip's name for --queue")
     which.add_argument("--multi_threaded", metavar="Q", action="extend", nargs="+", help="these queues, as in Zulip")
-    which.add_argument("--all", action="store_true", help="every queue that has a worker")
+    which.add_argument("--all", action="store_true", help="every queue whose jobs the application can run")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     parser.add_argument("--worker_num", metavar="N", type=int, help="what worker classes see as self.worker_num")

@@ -1,6 +1,6 @@
-"""Publishes one event. Without JSON, publishes each line of standard input as an event.
+"""Enqueues one job, with JSON as its payload. Without JSON, enqueues a job for each line of standard input.
 
-``postroom publish receipts '{"number": 1}'`` prints the event's id. Standard input is published up to the first
+``postroom publish receipts '{"number": 1}'`` prints the job's id. With standard input, the command stops at the first
 invalid line.
 """
 
@@ -24,7 +24,7 @@ from .errors import UsageError
 from .recording import add_reason, record
 
 MAX_LINE_LENGTH = 1 << 24
-EACH_LINE = "each line is one event (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
+EACH_LINE = "each line is one job (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
 
 Lines = list[tuple[int, bytes]]
 
@@ -37,16 +37,12 @@ def add_arguments(parser: Any) -> None:
         nargs="?",
         help="the payload; if it is - or omitted, each line of standard input is one",
     )
-    parser.add_argument(
-        "--delay", metavar="SECONDS", type=float, default=0.0, help="the event is due after this time"
-    )
-    parser.add_argument(
-        "--urgent", action="store_true", help="the event overtakes waiting events that are not urgent"
-    )
+    parser.add_argument("--delay", metavar="SECONDS", type=float, default=0.0, help="the job is due after this time")
+    parser.add_argument("--urgent", action="store_true", help="the job overtakes waiting jobs that are not urgent")
     parser.add_argument(
         "--event-id",
         metavar="ID",
-        help="the event's id, so that you can publish the same event again; needs the payload on the command line",
+        help="the job's id, so that you can enqueue the same job again; needs the payload on the command line",
     )
     add_reason(parser)
 
@@ -73,9 +69,9 @@ def run(args: Any) -> None:
         record(broker, args, "publish", declared.name, f"published {event} to {declared.name}")
         return
     if args.event_id is not None:
-        raise UsageError("--event-id is for one event, with its JSON on the command line")
+        raise UsageError("--event-id is for one job, with its JSON on the command line")
     if sys.stdin.isatty():
-        show(f"type events for {declared.name}, one line of JSON each; Ctrl-D ends", file=sys.stderr)
+        show(f"type jobs for {declared.name}, one line of JSON each; Ctrl-D ends", file=sys.stderr)
     published = 0
     try:
         for window in _windows(lambda: os.read(sys.stdin.fileno(), 1 << 18)):
@@ -83,7 +79,7 @@ def run(args: Any) -> None:
     finally:
         if published:
             record(broker, args, "publish", declared.name, f"published {counted(published)} to {declared.name}")
-    show(f"{counted(published)} published to {declared.name}")
+    show(f"{counted(published, 'job')} enqueued in {declared.name}")
 
 
 def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
@@ -133,8 +129,9 @@ def _publish(queue: Queue[Any], window: Lines, args: Any, before: int) -> int:
     except PublishError as error:
         sure = before + len(payloads) - len(error.unpublished)
         raise PostroomError(
-            f"lines {window[0][0]} to {window[len(payloads) - 1][0]}: {error}. {counted(sure)} published for certain"
+            f"lines {window[0][0]} to {window[len(payloads) - 1][0]}: {error}. "
+            f"{counted(sure, 'job')} enqueued for certain"
         ) from error
     if bad:
-        raise PostroomError(f"{bad}. {counted(before + published)} published, this line and those after it not")
+        raise PostroomError(f"{bad}. {counted(before + published, 'job')} enqueued, this line and those after it not")
     return published

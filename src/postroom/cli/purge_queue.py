@@ -1,6 +1,6 @@
-"""Deletes the events that wait in a queue, or its dead letters. Events that consumers hold are not deleted.
+"""Deletes the jobs that wait in a queue, or its dead letters. Jobs that workers hold are not deleted.
 
-Waiting and sleeping flows are deleted with the events, without compensation. On RabbitMQ, delayed events will still
+Waiting and sleeping flows are deleted with the jobs, without compensation. On RabbitMQ, delayed jobs will still
 arrive.
 """
 
@@ -40,7 +40,8 @@ def run(args: Any) -> int:
     else:
         broker = broker_with_queue(args)
         queues = {args.name: broker.figures(args.name)}
-    noun = "dead letter" if args.dead else "event"
+    noun = "dead letter" if args.dead else "job"
+    audit_noun = "dead letter" if args.dead else "event"
     there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())
     which = counted(len(queues), "queue") if args.all else args.name
     if not confirmed(f"Delete {counted(there, noun)} of {which}, for good?", args.yes):
@@ -48,10 +49,10 @@ def run(args: Any) -> int:
         return 1
     for name in queues:
         gone = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
-        record(broker, args, "purge", name, f"deleted {counted(gone, noun)} of {name}")
+        record(broker, args, "purge", name, f"deleted {counted(gone, audit_noun)} of {name}")
         show(f"{counted(gone, noun)} of {name} deleted")
     if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():
-        show("delayed events are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
+        show("delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
     return 0
 
 

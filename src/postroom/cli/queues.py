@@ -1,13 +1,13 @@
-"""Shows a line for each queue: how many events wait, run or failed, and how fast they are done.
+"""Shows a line for each queue: how many jobs wait, run or failed, and how fast they are done.
 
-READY events wait for a consumer. RUNNING FOR is the run time of the longest-running event. RETRYING events wait for
-their next attempt, SCHEDULED ones for their time, and DEAD counts dead letters. OUTBOX counts the events in the
-outbox, if there is one. RATE is in events finished per second, and TO CLEAR is the estimated drain time. A dash means
-unknown, and a sign such as ``≥`` that only some of the events were read.
+READY jobs wait for a worker. RUNNING FOR is the run time of the longest-running job. RETRYING jobs wait for their
+next attempt, SCHEDULED ones for their time, and DEAD counts dead letters. OUTBOX counts the jobs in the outbox, if
+there is one. RATE is in jobs finished per second, and TO CLEAR is the estimated drain time. A dash means unknown, and
+a sign such as ``≥`` that only some of the jobs were read.
 
-The last column names some problems (see ``postroom check``), and counts prefetched events and waiting flows.
+The last column names some problems (see ``postroom check``), and counts prefetched jobs and waiting flows.
 
-The JSON object has ``queues``, the total ``delayed``, and ``without_queue``, which counts the events that came due
+The JSON object has ``queues``, the total ``delayed``, and ``without_queue``, which counts the jobs that came due
 while their queue did not exist. Unknown values are null.
 """
 
@@ -42,7 +42,7 @@ HEADS = (
     "READY",
     "RUNNING",
     "RUNNING FOR",
-    "CONSUMERS",
+    "WORKERS",
     "RETRYING",
     "SCHEDULED",
     "DEAD",
@@ -54,8 +54,8 @@ HEADS = (
 
 REMARKS = {
     CheckState.PAUSED: "PAUSED",
-    CheckState.FAILING: "EVERY EVENT FAILS",
-    CheckState.NEEDS_NEWER_CODE: "EVENTS WAIT FOR NEWER CODE",
+    CheckState.FAILING: "EVERY JOB FAILS",
+    CheckState.NEEDS_NEWER_CODE: "JOBS WAIT FOR NEWER CODE",
     CheckState.STUCK: "NO PROGRESS",
     CheckState.LONG_RUNNING: "",
 }
@@ -123,7 +123,7 @@ def _print(
             row.insert(1, _waiting(state.outbox))
     show(table(heads, rows, right=range(1, len(heads) - 1)))
     if listed.delayed_together is not None:
-        show(f"retrying and scheduled events of all queues together: {count(listed.delayed)}")
+        show(f"retrying and scheduled jobs of all queues together: {count(listed.delayed)}")
     for queue, number in without_queue.items():
         show(f"{safe(queue)}: {describe_overdue(number)}")
 

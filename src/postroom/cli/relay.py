@@ -1,4 +1,4 @@
-"""Publishes the events that wait in the outbox, because the process that committed them could not publish them.
+"""Sends jobs from the outbox to the broker, if the process that committed them could not send them.
 
 It runs until SIGTERM.
 """

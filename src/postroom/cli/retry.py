@@ -1,6 +1,6 @@
-"""Runs retrying or scheduled events now. ``postroom peek Q --delayed`` lists their ids and errors.
+"""Runs retrying or scheduled jobs now. ``postroom peek Q --delayed`` lists their ids and errors.
 
-``--all`` skips events that were only published with a delay. Attempt counts are not reset.
+``--all`` skips jobs that were only enqueued with a delay. Attempt counts are not reset.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ from .recording import add_reason, record
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue")
-    parser.add_argument("ids", metavar="ID", nargs="*", help="the event's id, or its beginning")
+    parser.add_argument("ids", metavar="ID", nargs="*", help="the job's id, or its beginning")
     parser.add_argument("--all", action="store_true", help="all that have failed or that limits have postponed")
     add_reason(parser)
 
@@ -25,7 +25,7 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     """Makes the events due, and returns exit status 1 if any of them is not delayed."""
     if args.all == bool(args.ids):
-        raise UsageError("which events? postroom retry takes ids or --all")
+        raise UsageError("which jobs? postroom retry takes ids or --all")
     broker = broker_with_queue(args)
     if args.ids:
 
@@ -37,5 +37,5 @@ def run(args: Any) -> int:
         return for_each_id(args, broker, make_due, "is due", "is neither retrying nor scheduled")
     number = retry_failed_events(broker, args.name)
     record(broker, args, "retry", args.name, f"made {counted(number)} of {args.name} due")
-    show(f"{counted(number)} of {args.name} {'is' if number == 1 else 'are'} due")
+    show(f"{counted(number, 'job')} of {args.name} {'is' if number == 1 else 'are'} due")
     return 0

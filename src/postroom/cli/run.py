@@ -1,4 +1,4 @@
-"""Runs the workers of all queues and the other programs in the settings, and restarts any that exit.
+"""Runs a worker for all queues, together with the other programs in the settings, and restarts any that exit.
 
 Use it for development and small servers. It also runs a relay and a live server if the application needs them. The
 setting ``programs`` lists the other programs. They stop together, and one that has not exited 5 seconds after the
@@ -16,7 +16,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--reload",
         action="store_true",
-        help="reload the workers' code when a Python file is saved; needs the extra postroom[reload]. Other "
+        help="reload the jobs' code when a Python file is saved; needs the extra postroom[reload]. Other "
         "programs must watch for changes themselves",
     )
     parser.add_argument(

@@ -1,8 +1,8 @@
-"""Shows the events that are running on all hosts, with their run time and progress.
+"""Shows the jobs that are running on all hosts, with their run time and progress.
 
-Each consumer reports up to 100 events for each queue. The longest-running event comes first. Each is shown with its
-timeout and executor, and after a minute the longest-running ones also show the worker's stack. A consumer that is
-shutting down is marked ``stopping``. On RabbitMQ the command waits 2 seconds for answers.
+Each worker reports up to 100 jobs for each queue. The longest-running job comes first. Each is shown with its timeout
+and executor, and after a minute the longest-running ones also show their stack. A worker that is shutting down is
+marked ``stopping``. On RabbitMQ the command waits 2 seconds for answers.
 """
 
 import sys
@@ -22,7 +22,7 @@ from .verbs import typed
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
-    parser.add_argument("--json", action="store_true", help="print one JSON object per event; times are in seconds")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per job; times are in seconds")
 
 
 def run(args: Any) -> None:
@@ -36,7 +36,7 @@ def run(args: Any) -> None:
     if listed.silenced:
         show(typed(first_line(listed.silenced)), file=sys.stderr)
     elif silent:
-        what = f"not every consumer of {', '.join(map(safe, silent))} has answered within {REPORT_TIMEOUT:g} s"
+        what = f"not every worker of {', '.join(map(safe, silent))} has answered within {REPORT_TIMEOUT:g} s"
         show(typed(f"{what}: try again, or see postroom check worker"), file=sys.stderr)
     if args.json:
         for each, report in running:
@@ -59,21 +59,21 @@ def run(args: Any) -> None:
         if activity := _other_activity([report for report in reports if report.consumer == consumer]):
             rows.append([UNKNOWN] * 5 + [f"{safe(consumer)}: {activity}", UNKNOWN])
     if rows:
-        heads = ("QUEUE", "EVENT", "RUNNING FOR", "TIME LIMIT", "PID", "CONSUMER", "PROGRESS")
+        heads = ("QUEUE", "JOB", "RUNNING FOR", "TIME LIMIT", "PID", "WORKER", "PROGRESS")
         show(table(heads, rows, right=(2, 3, 4)))
         for each, _ in running:
             if each.stack:
-                show(f"\nThe worker of {safe(each.event)} is here:")
+                show(f"\nThe job {safe(each.event)} is here:")
                 show(safe_lines(each.stack.rstrip()))
     elif not silent:
-        show(typed("no consumer runs: postroom worker starts one"))
+        show(typed("no worker runs: postroom worker starts one"))
 
 
 def _other_activity(reports: list[WorkerReport]) -> str:
     """Returns what a consumer does apart from running the events in its reports, or an empty string."""
     if orphans := sum(report.orphans for report in reports):
-        return f"holds {counted(orphans, 'task')} that a disconnected consumer may still be running"
+        return f"holds {counted(orphans, 'task')} that a disconnected worker may still be running"
     if any(report.running for report in reports):
         return ""
     occupant = next(filter(None, (main_occupant([report]) for report in reports)), None)
-    return f"busy with {counted(occupant.events)} of {safe(occupant.queue)}" if occupant else "idle"
+    return f"busy with {counted(occupant.events, 'job')} of {safe(occupant.queue)}" if occupant else "idle"

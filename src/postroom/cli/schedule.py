@@ -1,8 +1,8 @@
-"""Lists the application's schedules, with the times of their latest and next events.
+"""Lists the application's schedules, with the times of their latest and next jobs.
 
-``schedule run NAME`` publishes an extra event now. NAME is the queue or, for a schedule in the database, its name.
+``schedule run NAME`` enqueues an extra job now. NAME is the queue or, for a schedule in the database, its name.
 
-In the JSON output, ``event`` is the id of a stored schedule's latest event.
+In the JSON output, ``event`` is the id of a stored schedule's latest job.
 """
 
 from typing import Any

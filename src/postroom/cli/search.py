@@ -1,4 +1,4 @@
-"""Finds events by an id, an order or a customer: ready, delayed, running, finished and dead ones, and flows.
+"""Finds jobs by an id, an order or a customer: ready, delayed, running, finished and dead ones, and flows.
 
 TEXT is an id or its first 6 or more characters, a whole word or value in a payload or an error, or FIELD=VALUE. A *
 at either end stands for any text, and is needed if TEXT stops within an id's final digits. The command says what it
@@ -48,17 +48,20 @@ MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; omit it to list events")
+    parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; omit it to list jobs")
     parser.add_argument("--queue", metavar="Q", default="", help="only in this queue, and a flow's parallel steps")
     parser.add_argument("--state", choices=SEARCH_STATES, action="append", help="only in this state; can be repeated")
     parser.add_argument(
         "--name",
         metavar="NAME",
         default="",
-        help="only events with this name; * stands for any text. For a job that has its own queue, use --queue",
+        help="only jobs with this name; * stands for any text. For a job that has its own queue, use --queue",
     )
     parser.add_argument(
-        "--outcome", choices=ATTEMPT_OUTCOMES, help="only finished attempts with this outcome; failed includes buried"
+        "--outcome",
+        choices=ATTEMPT_OUTCOMES,
+        help="only finished attempts with this outcome; consumed means succeeded, buried means dead, and "
+        "failed includes buried",
     )
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
     parser.add_argument(
@@ -68,7 +71,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--json",
         action="store_true",
-        help="print one JSON object per event; what could not be searched goes to stderr",
+        help="print one JSON object per job; what could not be searched goes to stderr",
     )
     group = parser.add_mutually_exclusive_group()
     for name, action in SEARCH_ACTIONS.items():
@@ -81,7 +84,7 @@ def run(args: Any) -> int:
     """Prints the matching events, or previews and applies ``--retry``, ``--cancel`` or ``--drop``. Returns exit
     status 1 if the user does not confirm the action."""
     if args.action and not (args.text.strip() or args.queue or args.name):
-        raise UsageError(f"which events? --{args.action} needs a TEXT, --queue Q or --name NAME")
+        raise UsageError(f"which jobs? --{args.action} needs a TEXT, --queue Q or --name NAME")
     if (args.outcome or args.release) and args.state and "finished" not in args.state:
         raise UsageError("--outcome and --release find only finished attempts: leave them out, or leave out --state")
     broker = broker_for(args)
@@ -92,7 +95,7 @@ def run(args: Any) -> int:
     if args.action:
         return _act(broker, query, args)
     result = search_events(broker, query, args.n, args.timeout)
-    _show(result, args, "nothing was found in what could be searched" if result.gaps else "no event matches")
+    _show(result, args, "nothing was found in what could be searched" if result.gaps else "no job matches")
     return 0
 
 
@@ -137,13 +140,15 @@ def _show(result: SearchResult, args: Any, nothing: str) -> None:
 def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
     done, effect = SEARCH_ACTIONS[args.action].done, SEARCH_ACTIONS[args.action].effect
     selection = select_events(broker, args.action, query, args.n, args.timeout, MAX_SELECTED)
-    _show(selection.result, args, f"no event was found that can be {done}")
+    _show(selection.result, args, f"no job was found that can be {done}")
     if not selection.total:
         return 0
     sys.stdout.flush()
     if not args.yes and not sys.stdin.isatty():
-        raise UsageError(f"{counted(selection.total)} would be {done}: without a terminal to ask on, add --yes")
-    if not confirmed(f"{effect} {args.action.capitalize()} {counted(selection.total)}?", args.yes):
+        raise UsageError(
+            f"{counted(selection.total, 'job')} would be {done}: without a terminal to ask on, add --yes"
+        )
+    if not confirmed(f"{effect} {args.action.capitalize()} {counted(selection.total, 'job')}?", args.yes):
         show(f"nothing was {done}", file=sys.stderr)
         return 1
     for queue, marks in selection.marks.items():
@@ -154,5 +159,5 @@ def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
             raise
         record(broker, args, args.action, queue, f"{done} {counted(number)} of {queue}")
         gone = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
-        show(f"{counted(number)} of {queue} {done}{gone}", file=sys.stderr if args.json else sys.stdout)
+        show(f"{counted(number, 'job')} of {queue} {done}{gone}", file=sys.stderr if args.json else sys.stdout)
     return 0

@@ -1,8 +1,8 @@
-"""Stops running events. ``postroom running`` lists their ids.
+"""Stops running jobs. ``postroom running`` lists their ids.
 
-A stopped event becomes a dead letter, which ``postroom dead requeue`` runs again.
+A stopped job becomes a dead letter, which ``postroom dead requeue`` runs again.
 
-The exit status is 1 if an event cannot be stopped, as in a batch.
+The exit status is 1 if a job cannot be stopped, as in a batch.
 """
 
 import sys
@@ -17,7 +17,7 @@ from .recording import add_reason, record
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue")
-    parser.add_argument("ids", metavar="ID", nargs="+", help="the event's id")
+    parser.add_argument("ids", metavar="ID", nargs="+", help="the job's id")
     add_reason(parser)
 
 
@@ -32,5 +32,5 @@ def run(args: Any) -> int:
         else:
             status = 1
             why = "it has ended, waits in the queue, or runs in a batch"
-            show(f"no consumer can stop {safe(event)} of {args.name}: {why}", file=sys.stderr)
+            show(f"no worker can stop {safe(event)} of {args.name}: {why}", file=sys.stderr)
     return status

@@ -7,11 +7,11 @@ from postroom.core.runtime.runtime import current
 
 VERBS = {
     "worker": "run jobs until SIGTERM, as many at a time as this machine can",
-    "process_queue": "the same with Zulip's defaults: one event of each queue at a time",
-    "run": "run all workers and the other programs of the settings",
+    "process_queue": "the same with Zulip's defaults: one job of each queue at a time",
+    "run": "run a worker for all queues, together with the other programs of the settings",
     "relay": "send the jobs that wait in the outbox to the broker",
     "live": "serve live events to browsers",
-    "publish": "publish one event, or each line of standard input as an event",
+    "publish": "enqueue one job, or a job for each line of standard input",
     "purge_queue": "delete the jobs that wait in a queue, or its dead letters",
     "queues": "show all queues: how many jobs wait, run or failed",
     "running": "show which jobs each worker is running now, and for how long",
@@ -34,7 +34,7 @@ VERBS = {
     "declare": "create the queues in the broker",
     "sql": "print the SQL that creates the tables, for a role that may not",
     "deploy": "print the files for supervisord, systemd, Kubernetes, cron, Nagios or Prometheus",
-    "check": "check consumers, queues, workers or the outbox, as a Nagios plugin",
+    "check": "check workers, queues or the outbox, as a Nagios plugin",
     "doctor": "find what is wrong with your set-up, and say how to fix it",
 }
 

@@ -20,7 +20,9 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("names", metavar="QUEUE", nargs="*", help="only these queues; a job's queue has its name")
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--queue", metavar="Q", action="append", help="the same as QUEUE; can be repeated")
-    which.add_argument("--all", action="store_true", help="every queue that has a worker, which is the default")
+    which.add_argument(
+        "--all", action="store_true", help="every queue whose jobs the application can run, which is the default"
+    )
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     add_consumer_options(parser, is_worker=True)

@@ -70,7 +70,7 @@ def test_the_consumer_that_holds_it_is_not_shown_as_idle(simulated):
     orphan(simulated, Tasks(simulated), do="wait", seconds=1000)
     command = simulated.start("-m", "postroom", "running", QUEUE)
     assert command.wait(30) == 0
-    assert "holds 1 task that a disconnected consumer may still be running" in simulated.log(command)
+    assert "holds 1 task that a disconnected worker may still be running" in simulated.log(command)
 
 
 @pytest.mark.medium

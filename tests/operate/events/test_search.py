@@ -88,17 +88,15 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
         assert [each["id"] for each in told["children"]] == ["the-mail"]
         assert told["payload"] == {"order": 4711, "do": "mail"}
         assert "working on 4711" in project.ok("event", orders, events[0].id)
-    assert f"published by  {orders} {events[0].id}" in project.ok("event", mails, "the-m")
+    assert f"enqueued by  {orders} {events[0].id}" in project.ok("event", mails, "the-m")
     nothing = project.ok("search", "4712")
     assert "nothing was found in what could be searched" in nothing
     assert "is not known" in nothing
 
     assert "add --yes" in project.command("search", "4711", "--drop").err
-    assert f"1 event of {orders} dropped" in project.ok(
-        "search", "order=4711", "--drop", "--yes", "--reason", "a test"
-    )
-    assert f"1 event of {orders} cancelled" in project.ok("search", "do=later", "--cancel", "--yes")
-    assert f"1 event of {orders} retried" in project.ok("search", "47110", "--retry", "--yes")
+    assert f"1 job of {orders} dropped" in project.ok("search", "order=4711", "--drop", "--yes", "--reason", "a test")
+    assert f"1 job of {orders} cancelled" in project.ok("search", "do=later", "--cancel", "--yes")
+    assert f"1 job of {orders} retried" in project.ok("search", "47110", "--retry", "--yes")
     log = project.ok("audit", orders)
     assert "a test" in log
     assert "4711" not in log
@@ -221,7 +219,7 @@ def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path
     assert "receipt" in page
     assert "could not be read from the history" in page
     unknown = project.command("event", "pay-4712").err
-    assert "nothing is known about the event 'pay-4712'" in unknown
+    assert "nothing is known about the job 'pay-4712'" in unknown
     assert "the history could not be read" in unknown
 
 

@@ -174,7 +174,7 @@ def test_a_worker_that_always_fails(local: Project) -> None:
             assert result.status == 2
             assert "its worker fails with every event" in result.out
             assert "the latest with ValueError; most frequent error: ValueError: no team" in result.out
-        assert "EVERY EVENT FAILS" in local.ok("queues", invites)
+        assert "EVERY JOB FAILS" in local.ok("queues", invites)
         assert local.ok("peek", invites, "--delayed").count("Traceback (most recent call last)") == 2  # of 4
         doctor = local.command("doctor")
         assert doctor.status == 1
@@ -194,7 +194,7 @@ def test_events_that_need_newer_code(local: Project) -> None:
             result = check(local, what)
             assert result.status == 1
             assert "events wait for newer code than its workers have [needs-newer-code]" in result.out
-        assert "EVENTS WAIT FOR NEWER CODE" in local.ok("queues", invites)
+        assert "JOBS WAIT FOR NEWER CODE" in local.ok("queues", invites)
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 
 

@@ -93,7 +93,7 @@ NAMES: Final = _by_guess(
 COMMANDS: Final = _by_guess(
     {
         "postroom worker": "workers consume consumer rqworker db_worker run_huey rundramatiq",
-        "postroom worker, which also publishes the scheduled events": "beat scheduler",
+        "postroom worker, which also enqueues the scheduled jobs": "beat scheduler",
         "postroom worker --app MODULE": "-A",
         "postroom queues": "info status stats inspect",
         "postroom dashboard": "flower",
@@ -114,7 +114,7 @@ FLAGS: Final = _by_guess(
         "--queue Q": "--queue-name",
         "--app MODULE, or nothing with manage.py": "-A",
         "@job(recycle_events=…)": "--max-tasks-per-child",
-        "nothing instead, because every consumer publishes the scheduled events": "--beat -B --with-scheduler",
+        "nothing instead, because every worker enqueues the scheduled jobs": "--beat -B --with-scheduler",
     }
 )
 """The flags of ``worker`` and ``process_queue``."""

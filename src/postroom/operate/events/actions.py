@@ -39,12 +39,12 @@ SEARCH_ACTIONS: Final = {
     "retry": Action(
         (EventState.DEAD, EventState.DELAYED),
         "retried",
-        "Dead letters are requeued, and events that wait after a failure run now.",
+        "Dead letters are requeued, and jobs that wait after a failure run now.",
     ),
     "cancel": Action(
         (EventState.READY, EventState.DELAYED, "flow"),
         "cancelled",
-        "Events that have not started are deleted for good, and flows that have begun compensate their steps.",
+        "Jobs that have not started are deleted for good, and flows that have begun compensate their steps.",
     ),
     "drop": Action((EventState.DEAD,), "dropped", "Dead letters are deleted for good."),
 }
@@ -100,7 +100,7 @@ def select_events(
     states = tuple(each for each in query.states if each == "flow" or each in SEARCH_ACTIONS[action].states)
     result = search_events(broker, structs.replace(query, states=states), limit, seconds, keep)
     if too_many:
-        result.gaps.append(f"More events match. An action takes {most:,} at a time, so repeat it for the others.")
+        result.gaps.append(f"More jobs match. An action takes {most:,} at a time, so repeat it for the others.")
     return Selection(dict(marks), result)
 
 

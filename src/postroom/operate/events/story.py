@@ -176,7 +176,7 @@ def _resolve(broker: Broker, queue: str, beginning: str, seconds: float) -> tupl
     if len(found) > 1:
         those = " and ".join(f"{event!r} of {queue}" for queue, event in found[:2])
         missing = "more of the id" if len({its for its, _ in found}) == 1 else "the queue and more of the id"
-        raise PostroomError(f"several events match, {those} among them: give {missing}")
+        raise PostroomError(f"several jobs match, {those} among them: give {missing}")
     return found[0] if found else None
 
 

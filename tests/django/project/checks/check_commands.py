@@ -104,7 +104,7 @@ def test_what_workers_start_has_the_users_path(
 def test_purge_queue(postroom: Room, capsys: pytest.CaptureFixture[str]) -> None:
     queue_json_publish("greetings", "a@x")
     call_command("purge_queue", "greetings", "--yes")
-    assert capsys.readouterr().out == "1 event of greetings deleted\n"
+    assert capsys.readouterr().out == "1 job of greetings deleted\n"
 
 
 def test_what_a_command_prints_goes_where_its_caller_wants(
@@ -117,7 +117,7 @@ def test_what_a_command_prints_goes_where_its_caller_wants(
     with pytest.raises(SystemExit):
         call_command("postroom", "queues", "--nonsense", stderr=err)
     assert '"payload":"a@x"' in out.getvalue()
-    assert out.getvalue().endswith("1 event of greetings deleted\n")
+    assert out.getvalue().endswith("1 job of greetings deleted\n")
     assert "--nonsense" in err.getvalue()
     assert capsys.readouterr() == ("", "")
 
