@@ -337,7 +337,7 @@ def test_a_database_that_was_not_migrated(tmp_path: Path, database: Database) ->
     ended = shop.python("-c", HEAD + "with transaction.atomic():\n    invite('a@x')")
     assert ended.returncode == 1
     assert ended.stderr.strip().splitlines()[-1] == (
-        "postroom.errors.OutboxError: database 'default' has no outbox for the event of queue 'invites': "
+        "postroom.errors.OutboxError: database 'default' has no outbox for the job of queue 'invites': "
         "`manage.py migrate --database default` makes it"
     )
     ended = shop.python("-c", HEAD + "invite('a@x', using='elsewhere')")

@@ -115,7 +115,7 @@ def test_arguments_arrive_with_their_types(postroom):
     [
         ({}, r"takes \(user_id, note\): missing a required argument: 'user_id'"),
         ({"user_id": "7"}, r"Expected `int`, got `str` - at `\$.user_id`"),
-        ({"user_id": 7, "delay": 5}, "give options of the publish to with_options"),
+        ({"user_id": 7, "delay": 5}, "give options for enqueueing to with_options"),
         ({"user_id": 7, "note": Connection()}, r"payload\['note'\] is of type Connection"),
     ],
 )

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("own_registry")
 
 APP = "tests.apps.awaited"
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
-HELD = "is published when this transaction commits"
+HELD = "is enqueued when this transaction commits"
 
 
 class Invoice(pydantic.BaseModel):
@@ -147,7 +147,7 @@ def test_a_failure_is_raised_with_its_reason(postroom, error, reason, state, is_
     declare = job(keep_results=60, max_attempts=2, retry_rules={KeyError: RetryRule(drop=True)})
     failing = declare(fail_async if is_async else fail)
     event_id = failing.enqueue()
-    with pytest.raises(JobFailed, match=f"the event {event_id} of job 'fail.*{reason}") as raised:
+    with pytest.raises(JobFailed, match=f"the call {event_id} of job 'fail.*{reason}") as raised:
         failing.result(event_id)
     assert (raised.value.reason, failing.status(event_id).state) == (reason, state)
 

@@ -123,7 +123,7 @@ def test_an_event_that_is_discarded_without_a_rollback_is_named(shop: Shop, how:
             raise ZeroDivisionError
     assert shop.arrived() == []
     (warning,) = caplog.messages
-    assert warning.startswith(f"the event {event_id} for queue 'jobs' is discarded")
+    assert warning.startswith(f"the job {event_id} for queue 'jobs' is discarded")
 
 
 @on_postgres
@@ -359,7 +359,7 @@ def test_a_publish_that_is_awaited_after_its_transaction(shop: Shop) -> None:
             rolled_back = aqueue_json_publish(shop.jobs, "rolled back")
             session.add(Order())
             await session.rollback()
-        with pytest.raises(PostroomError, match="the transaction ended before the event could join it"):
+        with pytest.raises(PostroomError, match="the transaction ended before the job could join it"):
             await asyncio.create_task(rolled_back)
 
     asyncio.run(main())
@@ -440,7 +440,7 @@ def test_a_transaction_of_another_engine_is_reported_at_the_publish(shop: Shop, 
         other.add(Order())
         event_id = shop.publish("beside a writer")
     (warning,) = caplog.messages
-    assert warning.startswith(f"the event {event_id} for queue 'jobs' takes effect at once")
+    assert warning.startswith(f"the job {event_id} for queue 'jobs' takes effect at once")
     assert "a session whose engine was not passed to bind()" in warning
 
 

@@ -187,7 +187,7 @@ def test_a_drain_says_what_waits_for_a_commit(postroom: Room, caplog: pytest.Log
     with Session(engine) as session:
         event_id = queue_json_publish("orders", 1)
         assert postroom.drain().left == 0
-        assert f"leaves out the event {event_id}" in caplog.text
+        assert f"leaves out the job {event_id}" in caplog.text
         session.commit()
         assert postroom.drain().left == 1
 

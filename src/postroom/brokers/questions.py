@@ -19,8 +19,8 @@ class Unconfirmed(BrokerError):
 
     def __init__(self, queue: str, event_id: str) -> None:
         super().__init__(
-            f"the consumer that holds {queue} {event_id} has not confirmed the request, and may be frozen or"
-            " disconnected. It may still carry it out: look at the event later, and try again if it is still there"
+            f"the worker that holds {queue} {event_id} has not confirmed the request, and may be frozen or"
+            " disconnected. It may still carry it out: look at the job later, and try again if it is still there"
         )
 
 

@@ -194,8 +194,8 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
     connection = connections[alias]
     if connection.vendor not in VENDORS:
         raise OutboxError(
-            f"the event for queue {queue!r} cannot be part of the transaction on {alias!r}: there is no outbox for "
-            f"{connection.display_name}; publish it with outbox=False, or after the transaction"
+            f"the job for queue {queue!r} cannot be part of the transaction on {alias!r}: there is no outbox for "
+            f"{connection.display_name}; enqueue it with outbox=False, or after the transaction"
         )
     dialect = Dialect(connection.vendor, error=DatabaseError)
     try:
@@ -215,12 +215,12 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
     except DatabaseError as error:
         if not _may_have_outbox(alias):
             raise OutboxError(
-                f"the event for queue {queue!r} cannot be part of the transaction on {alias!r}: the routers allow "
-                "that database no outbox; publish it with outbox=False, or after the transaction"
+                f"the job for queue {queue!r} cannot be part of the transaction on {alias!r}: the routers allow "
+                "that database no outbox; enqueue it with outbox=False, or after the transaction"
             ) from error
         if dialect.is_missing_table(error):
             raise OutboxError(
-                f"database {alias!r} has no outbox for the event of queue {queue!r}: "
+                f"database {alias!r} has no outbox for the job of queue {queue!r}: "
                 f"`manage.py migrate --database {alias}` makes it"
             ) from error
         raise

@@ -146,7 +146,7 @@ class Enqueuer(Generic[P]):
     def _options_for_many(self) -> dict[str, Any]:
         options = dict(self._options)
         if options.pop("event_id", None) is not None:
-            raise PostroomError(f"{self._name}.enqueue_many gives each event an id of its own: leave out event_id=")
+            raise PostroomError(f"{self._name}.enqueue_many gives each job an id of its own: leave out event_id=")
         return options
 
     def _without_using(self, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -172,7 +172,7 @@ def hint_for_call(unknown: Collection[str]) -> str:
     """Returns advice to append to the error for a call of ``enqueue`` with the ``unknown`` keywords, such as to pass
     them to ``with_options``. It may be empty."""
     are_options = not PublishOptions.__optional_keys__.isdisjoint(unknown)
-    return ("; give options of the publish to with_options" if are_options else "") + argument_hint(unknown)
+    return ("; give options for enqueueing to with_options" if are_options else "") + argument_hint(unknown)
 
 
 def _refuse_method(name: str, method: str, /, *args: Any, **kwargs: Any) -> NoReturn:

@@ -35,7 +35,7 @@ MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 1.0
 
 _STILL: Final = {
-    "ready": "it waits for a worker; check that a consumer runs",
+    "ready": "it waits for a worker; check that one runs",
     "delayed": "it is not due yet, or waits for its next attempt",
     "running": "it is still running",
     "waiting": "it waits for its steps or for a notification",
@@ -53,7 +53,7 @@ class ResultWait:
         self._queue, self._function, self.event_id = queue.name, function, event_id
         kind = "flow" if has_flow(queue.name) else "job"
         name = f"{kind} {queue.job or queue.name!r}"
-        self._what = f"the event {event_id} of {name}"
+        self._what = f"the call {event_id} of {name}"
         self._timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not isinstance(self._timeout, int | float) or not self._timeout >= 0:
             raise PostroomError(f"timeout {timeout!r} for a result of {name}: give seconds or a timedelta, from 0")
@@ -63,7 +63,7 @@ class ResultWait:
             raise PostroomError(f"{event_id!r:.80} is no id of {name}: pass what enqueue has returned")
         if (held := uncommitted(event_id)) is not None and held.queue == queue.name:
             raise PostroomError(
-                f"{self._what} is published when this transaction commits, so its result cannot come before: wait "
+                f"{self._what} is enqueued when this transaction commits, so its result cannot come before: wait "
                 "after the commit, or enqueue it with with_options(outbox=False)"
             )
         self._began = time.monotonic()

@@ -237,7 +237,7 @@ def _release_for_client(use: Use) -> Publish:
         if answer is None:
             raise NotPublished(
                 f"{held.name} is not stored, because the transaction that it has joined has failed or lost its "
-                "connection. After a database error that you catch, call session.rollback() and publish again"
+                "connection. After a database error that you catch, call session.rollback() and enqueue it again"
             )
     return _release(use, [each for each in depends if not depends[each]])
 
@@ -333,7 +333,7 @@ def _release(use: Use, events: list[Held], error: BaseException | None = None) -
         held.outer = [(each, before) for each, before in held.outer if each.managed or not follows_commit]
         outer = next((each for each, _ in held.outer if each.is_open and each.session() is not None), None)
         if failed and not follows_commit:
-            _warn(held, "the code that published it failed before its session committed")
+            _warn(held, "the code that enqueued it failed before its session committed")
         elif any(each.rollbacks != before for each, before in held.outer):
             _warn(held, "the session around it was rolled back")
         elif outer is not None:
@@ -345,7 +345,7 @@ def _release(use: Use, events: list[Held], error: BaseException | None = None) -
 
 
 def _warn(held: Held, why: str) -> None:
-    log.warning("%s is discarded, because %s. To publish it in any case, pass outbox=False", held.name, why)
+    log.warning("%s is discarded, because %s. To enqueue it in any case, pass outbox=False", held.name, why)
 
 
 # Publishing

@@ -93,7 +93,7 @@ class SQLAlchemyInbox(SQLInbox):
         if uses:
             if current().test_relay is not None:  # ``start`` has not created the tables
                 connected(source_of(self._binding), bool)
-            name = f"the record that cancels event {event_id} of queue {self._named!r}"
+            name = f"the record that cancels job {event_id} of queue {self._named!r}"
             held.hold(uses, held.Held(name, write, partial(self.recording, [event_id], bool), self._binding))
         return bool(uses)
 

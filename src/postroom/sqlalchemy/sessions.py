@@ -305,8 +305,8 @@ def was_not_awaited() -> bool:
 def refuse_if_late(what: str) -> None:
     """Raises PostroomError if this thread or task publishes for a transaction whose writes have been discarded."""
     if (called_in := _called_in.get()) is not None and called_in.use.discards != called_in.discards:
-        why = f"{what} is discarded, because the transaction ended before the event could join it"
-        log.warning("%s. Await the publish inside the transaction", why)  # nobody may be waiting for the exception
+        why = f"{what} is discarded, because the transaction ended before the job could join it"
+        log.warning("%s. Await the call inside the transaction", why)  # nobody may be waiting for the exception
         raise PostroomError(why)
 
 

@@ -34,7 +34,7 @@ def refuse_publish_in_request(is_pooled: bool) -> None:
     """Raises SettingsError if this may be a request. Call it if a dependency has a session that is out of reach."""
     if asyncio._get_running_loop() is not None or is_pooled:
         raise SettingsError(
-            "nothing was published, because a blocking dependency has opened a session on a thread of its own, "
+            "nothing was enqueued, because a blocking dependency has opened a session on a thread of its own, "
             "and Postroom cannot tell for which request: pass the application, as in bind(engine, app=app)"
         )
 

@@ -77,7 +77,7 @@ def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
         waits = queue_json_publish("kept", {"n": 1})
         stage.until(lambda: event_status("kept", waits) == EventStatus("ready"))
         consumer = stage.consumer("--queue", "kept", app=APP)
-        stage.until(lambda: "RabbitMQ cannot keep the results of events" in stage.log(consumer))
+        stage.until(lambda: "RabbitMQ cannot keep the results of jobs" in stage.log(consumer))
         stage.meant_to_stumble(consumer)
     finally:
         runtime.swap(snapshot)

@@ -218,7 +218,7 @@ def test_without_the_tables_nothing_is_published(database: Database, jobs: Queue
                 queue_json_publish(jobs, "does not exist", connection=connection)
             connection.rollback()
             assert str(caught.value) == (
-                "the database of connection= has no outbox, so nothing was published: "
+                "the database of connection= has no outbox, so nothing was enqueued: "
                 "make its tables with `postroom relay --create-tables`"
             )
 

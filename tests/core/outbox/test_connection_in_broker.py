@@ -134,7 +134,7 @@ def test_another_database_needs_an_outbox(
     postgres_server.execute(f'CREATE DATABASE "{name}_copy" TEMPLATE "{name}"')
     with (
         closing(psycopg.connect(postgres_server.address(f"{name}_copy"))) as connection,
-        pytest.raises(OutboxError, match="has no outbox, so nothing was published"),
+        pytest.raises(OutboxError, match="has no outbox, so nothing was enqueued"),
     ):
         queue_json_publish(jobs, 1, connection=connection)
     postgres_server.drop(f"{name}_copy")

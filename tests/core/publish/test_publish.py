@@ -89,7 +89,7 @@ def test_a_key_travels(sent: Sent) -> None:
     queue_json_publish_many(ledger, [Invite("eve@example.com"), Invite("ada@example.com")])
     keys = [message.headers[h.KEY] for _, message, _ in sent]
     assert keys == ["ada@example.com", "bob@example.com", "eve@example.com", "ada@example.com"]
-    with pytest.raises(PostroomError, match="'test_ledger' has order_by, and a delayed event has no place"):
+    with pytest.raises(PostroomError, match="'test_ledger' has order_by, and a delayed job has no place"):
         queue_json_publish(ledger, Invite("ada@example.com"), delay=1)
     assert len(sent) == 4
 
@@ -266,5 +266,5 @@ def test_urgent(invites: Queue[Invite], sent: Sent) -> None:
     asyncio.run(aqueue_json_publish(invites, Invite("a@x"), urgent=True))
     assert [message.headers for _, message, _ in sent] == [{h.URGENT: True}] * 3
     ledger = Queue("test_urgent_ledger", Invite, order_by="email")
-    with pytest.raises(PostroomError, match="'test_urgent_ledger' has order_by, and an urgent event would overtake"):
+    with pytest.raises(PostroomError, match="'test_urgent_ledger' has order_by, and an urgent job would overtake"):
         queue_json_publish(ledger, Invite("a@x"), urgent=True)

@@ -394,7 +394,7 @@ def test_a_database_without_the_tables(jobs: Queue[int], database: Server) -> No
         mine.queues()
     mine.close()
     session = database.connect()
-    with pytest.raises(OutboxError, match="nothing was published: make its tables with `postroom relay --create-t"):
+    with pytest.raises(OutboxError, match="nothing was enqueued: make its tables with `postroom relay --create-t"):
         queue_json_publish(jobs, 1, connection=session)
     session.close()
 

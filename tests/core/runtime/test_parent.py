@@ -232,7 +232,7 @@ def test_children_of_a_test_refuse(shop: Shop) -> None:
         "def test_children(postroom):\n"
         "    assert shop.publish() == 'published'\n"
         "    for outcome in shop.everywhere():\n"
-        "        assert 'a child process of a test cannot publish' in outcome\n"
+        "        assert 'a child process of a test cannot enqueue' in outcome\n"
     )
     done = shop.python("-m", "pytest", "-q", "test_shop.py")
     assert done.returncode == 0, done.stdout

@@ -286,7 +286,7 @@ def test_arguments_that_are_no_json(postroom: Room) -> None:
     with pytest.raises(WrongPayload, match="is of type Row, which is not JSON: send its id"):
         postroom.drain()
     assert broker().figures("shop").dead == 1  # at once
-    with pytest.raises(WrongPayload, match="the text that the publish has returned, and this is 7"):
+    with pytest.raises(WrongPayload, match="the text that enqueue has returned, and this is 7"):
         notify_flow("shop", 7, "paid")  # type: ignore[arg-type]
 
 

@@ -12,7 +12,7 @@ from postroom.errors import Unsupported
 IS_WINDOWS: Final = sys.platform == "win32"
 
 NEEDS_WSL: Final = (
-    "Postroom cannot publish or run jobs on Windows: run this project in WSL (Windows Subsystem for Linux) or in a "
+    "Postroom cannot enqueue or run jobs on Windows: run this project in WSL (Windows Subsystem for Linux) or in a "
     "Linux container"
 )
 

@@ -150,12 +150,12 @@ def _error(queue: str, count: int, unpublished: Sequence[Unpublished]) -> Publis
     """Returns the exception for a publish of ``count`` messages: PublishUnknown if any of the ``unpublished`` ones
     may have arrived, and otherwise NotPublished."""
     ids = [event_id for event_id, _, _ in unpublished]
-    what = f"the event {ids[0]}" if count == 1 else f"{len(ids):,} of {count:,} events"
+    what = f"the job {ids[0]}" if count == 1 else f"{len(ids):,} of {count:,} jobs"
     unknown = [each for each in unpublished if each[1] in (SENT, UNKNOWN)]
     _, _, why = max(unknown or unpublished, key=lambda each: each[1])  # a failure says more than the deadline
     if unknown:
         return PublishUnknown(
-            f"it is unknown whether {what} reached the queue {queue!r}: {why}; publish again with the same event_id",
+            f"it is unknown whether {what} reached the queue {queue!r}: {why}; enqueue again with the same event_id",
             ids,
         )
-    return NotPublished(f"{what} could not be published to the queue {queue!r}: {why}", ids)
+    return NotPublished(f"{what} could not be enqueued in the queue {queue!r}: {why}", ids)

@@ -367,7 +367,7 @@ class Sender:
         channel = queue.channel
         if channel is not None and channel.open and channel.orphans >= ORPHANS_TO_FAIL:
             raise BrokerError(
-                f"RabbitMQ has not confirmed {channel.orphans} earlier events: the queue may have no leader"
+                f"RabbitMQ has not confirmed {channel.orphans} earlier jobs: the queue may have no leader"
             )
         if not queue.declared:
             await topology.declare_queue(connection, calls[0].queue)
@@ -500,6 +500,6 @@ class Sender:
             connection, channel = self._connection, queue.channel
         if connection is not None and channel is not None and channel.orphans > ORPHANS_TO_ABORT:
             connection.abort(
-                f"RabbitMQ did not confirm {channel.orphans} events of {call.queue!r}: it may have no leader"
+                f"RabbitMQ did not confirm {channel.orphans} jobs of {call.queue!r}: it may have no leader"
             )
         self.write()

@@ -68,7 +68,7 @@ def explain(error: Exception, path: str) -> str:
         case sqlite3.SQLITE_IOERR:
             return f"the disk that holds {path} failed ({error}): look at the system's log"
         case sqlite3.SQLITE_TOOBIG:
-            return f"an event is larger than {path} can keep ({error}): make its payload smaller"
+            return f"a job is larger than {path} can keep ({error}): make its payload smaller"
     return f"{path}: {error}"
 
 

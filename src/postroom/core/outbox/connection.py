@@ -144,7 +144,7 @@ def _writing(transaction: Transaction) -> Iterator[None]:
         cause = getattr(error, "orig", error)  # SQLAlchemy's has the driver's
         if transaction.dialect.is_missing_table(cause):
             raise OutboxError(
-                "the database of connection= has no outbox, so nothing was published: "
+                "the database of connection= has no outbox, so nothing was enqueued: "
                 "make its tables with `postroom relay --create-tables`"
             ) from error
         raise

@@ -71,11 +71,11 @@ class Transaction(Struct):
 def described(queue: str, messages: Sequence[Message]) -> str:
     """Returns a phrase for a log line, with the first event's id, the number of further events, and the queue."""
     more = f" (with {len(messages) - 1} more)" if len(messages) > 1 else ""
-    return f"the event {messages[0].id}{more} for queue {queue!r}" if messages else f"no event for queue {queue!r}"
+    return f"the job {messages[0].id}{more} for queue {queue!r}" if messages else f"no job for queue {queue!r}"
 
 
 def described_cancellation(queue: str, event_id: str) -> str:
-    return f"the cancellation of the event {event_id} of queue {queue!r}"
+    return f"the cancellation of the job {event_id} of queue {queue!r}"
 
 
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:

@@ -317,7 +317,7 @@ def headers_of(
     if expires is not None:
         if queue.uniqueness is not None and (queue.uniqueness.debounce or queue.uniqueness.keep == "first"):
             raise PostroomError(
-                f'{queue.job or queue.name!r} has debounce or keep="first", which would not hold for an event that '
+                f'{queue.job or queue.name!r} has debounce or keep="first", which would not hold for a job that '
                 "expires: leave out expires=, and raise Drop if it is too late"
             )
         fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
@@ -359,8 +359,8 @@ def _priority(queue: Queue[Any], urgent: bool, priority: int | None) -> Headers:
         raise PostroomError(
             f"queue {queue.name!r} has only the priorities 0 and 1: declare it with priorities=True"
             if queue.order is None
-            else f"queue {queue.name!r} has order_by, and an urgent event would overtake earlier ones of its key: "
-            "publish it without urgent=True and priority=, or to another queue"
+            else f"queue {queue.name!r} has order_by, and an urgent job would overtake earlier ones of its key: "
+            "leave out urgent=True and priority=, or use another queue"
         )
     headers: Headers = {h.URGENT: True} if priority > 0 else {}
     return headers if priority in (0, 1) else headers | {h.PRIORITY: priority}
@@ -414,8 +414,8 @@ def delay_in_seconds(queue: Queue[Any], delay: float | timedelta, at: datetime |
     seconds = _seconds("delay", delay, queue)
     if seconds and queue.order is not None:
         raise PostroomError(
-            f"queue {queue.name!r} has order_by, and a delayed event has no place in an order: "
-            "publish it when it is due"
+            f"queue {queue.name!r} has order_by, and a delayed job has no place in an order: "
+            "enqueue it when it is due"
         )
     return seconds
 
@@ -489,8 +489,8 @@ def send_messages(
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
         start(lambda: send_messages(queue, messages, delay, outbox, using, None), "postroom-destructor")
         raise PublishUnknown(
-            f"{len(messages)} events for queue {queue!r} are on their way, but a destructor on Postroom's own thread "
-            "cannot wait until they are published: publish outside __del__ and weakref callbacks",
+            f"{len(messages)} jobs for queue {queue!r} are on their way, but a destructor on Postroom's own thread "
+            "cannot wait until the broker has them: enqueue outside __del__ and weakref callbacks",
             [message.id for message in messages],
         )
     if connection is not None:
@@ -505,7 +505,7 @@ def send_messages(
         raise PostroomError(
             "using= names a database of Django's; elsewhere hand over the connection: connection=…"
             if outbox
-            else "outbox=False publishes at once, whatever transaction is open: leave out using="
+            else "outbox=False enqueues at once, whatever transaction is open: leave out using="
         )
     elif (database := current().database) is not None:
         database.call_blocking(partial(publish_now, queue, messages, delay))

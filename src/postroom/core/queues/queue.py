@@ -207,7 +207,7 @@ class Queue(Generic[P]):
         if len(body) > self.max_bytes:
             raise WrongPayload(
                 f"the payload for queue {self.name!r} is {len(body)} bytes as JSON, its max_bytes is "
-                f"{self.max_bytes}; publish a reference to what is large"
+                f"{self.max_bytes}; pass a reference to what is large"
             )
         return body
 
@@ -287,7 +287,7 @@ class Queue(Generic[P]):
         if self.max_bytes > MAX_BODY_BYTES:
             raise DeclarationError(
                 f"queue {name!r}: max_bytes is {self.max_bytes}, and {MAX_BODY_BYTES} is the most that every broker "
-                "carries; publish a reference to what is large"
+                "carries; pass a reference to what is large"
             )
         if self.upgrade is not None and not callable(self.upgrade):
             raise DeclarationError(
@@ -324,11 +324,11 @@ class Queue(Generic[P]):
         if unique_by is None:
             if quiet or keep != "latest":
                 option = "debounce" if quiet else "keep"
-                raise DeclarationError(f"queue {name!r}: {option} compares the events of a key; give unique_by= too")
+                raise DeclarationError(f"queue {name!r}: {option} compares the jobs of a key; give unique_by= too")
             return
         if self.order is not None:
             raise DeclarationError(
-                f"queue {name!r} has order_by, which runs every event of a key, one at a time: leave out unique_by"
+                f"queue {name!r} has order_by, which runs every job of a key, one at a time: leave out unique_by"
             )
         self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
         self.uniqueness = Uniqueness(keep, quiet, longest or DEBOUNCE_MAX_FACTOR * quiet)
@@ -349,7 +349,7 @@ class Queue(Generic[P]):
         expect(self.name, "priorities", self.priorities, bool, "True or False")
         if self.priorities and self.order is not None:
             raise DeclarationError(
-                f"queue {self.name!r} has order_by, whose events cannot overtake: leave out priorities"
+                f"queue {self.name!r} has order_by, whose jobs cannot overtake: leave out priorities"
             )
         if fair_by is None:
             return
@@ -440,7 +440,7 @@ def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, 
         limit = 1
     if limit is None and rate is None:
         if by_key:
-            raise DeclarationError(f"queue {queue!r}: limit_by says whose events to count; give limit= or rate= too")
+            raise DeclarationError(f"queue {queue!r}: limit_by says whose jobs to count; give limit= or rate= too")
         return None
     expect(queue, "limit", limit, int | None, "a whole number", least=1)
     interval = 0.0

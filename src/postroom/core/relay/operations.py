@@ -101,8 +101,8 @@ class _Publication(QueueOperation):
         began = time.monotonic()
         if not background_relay.of_process.settle(self.queue, publish_timeout()):
             raise NotPublished(
-                f"the event for queue {self.queue!r} would overtake others that wait in the outbox, and these could "
-                f"not be published within {publish_timeout():g} s; publish in a transaction, and it waits with them",
+                f"the job for queue {self.queue!r} would overtake others that wait in the outbox, and these could "
+                f"not be sent within {publish_timeout():g} s; enqueue it in a transaction, and it waits with them",
                 [message.id for message in self._messages],
             )
         return time.monotonic() - began
@@ -118,7 +118,7 @@ class _Cancellation(QueueOperation):
     def run(self) -> CancelOutcome:
         if not background_relay.of_process.settle(self.queue, publish_timeout()):
             raise BrokerError(
-                f"{self.queue}: {self._event_id} cannot be cancelled now, because events of this queue still wait in "
+                f"{self.queue}: {self._event_id} cannot be cancelled now, because jobs of this queue still wait in "
                 "the outbox: try again, or cancel it in a transaction"
             )
         return cancel_now(broker(), self.queue, self._event_id, self._running)

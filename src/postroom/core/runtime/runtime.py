@@ -30,7 +30,7 @@ than a slow machine needs, because it only has to end a deadlock: a signal handl
 it has interrupted holds the lock of one of these modules."""
 
 CHILD_OF_A_TEST: Final = (
-    "a child process of a test cannot publish, because the test's queues exist only in the memory of the test's own "
+    "a child process of a test cannot enqueue, because the test's queues exist only in the memory of the test's own "
     "process: run this code in that process, or name a broker for the child in POSTROOM_BROKER and start it as a "
     "subprocess"
 )
@@ -108,9 +108,9 @@ class Runtime:
             created = apart(self._checked_broker, "postroom-imports", seconds if messages else TIMEOUT_MAX), timeout
         except TimeoutError:
             raise NotPublished(
-                f"{len(messages)} events not published: Postroom could not import the broker's modules within "
-                f"{seconds:g} s. Either this machine is overloaded, or a signal handler publishes while it "
-                "interrupts an import: publish again later",
+                f"{len(messages)} jobs not enqueued: Postroom could not import the broker's modules within "
+                f"{seconds:g} s. Either this machine is overloaded, or a signal handler enqueues while it "
+                "interrupts an import: try again later",
                 [message.id for message in messages],
             ) from None
         # There is no lock, because a signal handler may publish right here. A second broker has opened nothing yet.
@@ -125,7 +125,7 @@ class Runtime:
         patcher = sys.modules.get("eventlet.patcher")
         if patcher is not None and patcher.is_monkey_patched("thread"):
             raise SettingsError(
-                "eventlet has replaced Python's threads, and Postroom cannot publish without them: use gevent or "
+                "eventlet has replaced Python's threads, and Postroom cannot enqueue without them: use gevent or "
                 "threads"
             )
         settings = self.configuration.settings()

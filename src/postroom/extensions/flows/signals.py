@@ -100,7 +100,7 @@ async def anotify_flow(
 def _notification(queue: QueueLike, flow_id: str, name: str, value: Any, event_id: str | None) -> Notification:
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
-        raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
+        raise WrongPayload(f"the id of a flow is the text that enqueue has returned, and this is {flow_id!r:.80}")
     check_id(find_queue(queue).name, flow_id)
     if event_id is not None:
         check_id(find_queue(queue).name, event_id)

@@ -391,7 +391,7 @@ def results_of(broker: Broker, queue: str) -> Results:
     found = results_beside(broker, queue)
     if found is None:
         raise Unsupported(
-            "RabbitMQ cannot keep the results of events, so they need the application's database: "
+            "RabbitMQ cannot keep the results of jobs, so they need the application's database: "
             f"{HOW_TO_GIVE}, or use a broker on PostgreSQL or SQLite"
         )
     return found

@@ -316,7 +316,7 @@ def test_a_result_is_awaited_only_after_the_commit(postroom: Room, using: str) -
     with transaction.atomic(using):
         with transaction.atomic(using):
             held = increment.enqueue(1)
-        with pytest.raises(PostroomError, match="is published when this transaction commits"):
+        with pytest.raises(PostroomError, match="is enqueued when this transaction commits"):
             increment.result(held)
         assert increment.result(increment.with_options(outbox=False).enqueue(2)) == 3
     assert increment.result(held) == 2
