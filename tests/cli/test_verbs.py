@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from postroom.base.wire.headers import DIED, NAME, PUT_OFF, REASON
+from postroom.base.wire.headers import DIED, NAME, NEWER_SINCE, PUT_OFF, REASON
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.waiting import PATIENCE
@@ -117,9 +117,10 @@ def test_failed_events_run_now_after_the_fix(local: Project) -> None:
     assert local.command("retry", local.invites).status == 2
 
 
-def test_events_that_a_limit_has_put_off_run_now_after_it_is_raised(local: Project) -> None:
+@pytest.mark.parametrize("headers", [{PUT_OFF: 1}, {NEWER_SINCE: 1.0}], ids=["limit", "newer code"])
+def test_jobs_that_a_worker_has_postponed_run_now(local: Project, headers) -> None:
     broker = connect(local.broker)
-    sent = [Message(new_id(), b"1", {}, 0.0), Message(new_id(), b"1", {PUT_OFF: 1}, 0.0)]
+    sent = [Message(new_id(), b"1", {}, 0.0), Message(new_id(), b"1", headers, 0.0)]
     broker.publish(local.invites, sent, 3600, 30)
     broker.close()
     assert local.ok("retry", local.invites, "--all") == f"1 job of {local.invites} is due\n"

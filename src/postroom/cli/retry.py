@@ -18,7 +18,9 @@ from .recording import add_reason, record
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("ids", metavar="ID", nargs="*", help="the job's id, or its beginning")
-    parser.add_argument("--all", action="store_true", help="all that have failed or that limits have postponed")
+    parser.add_argument(
+        "--all", action="store_true", help="all that have failed, or wait for a limit or for newer code"
+    )
     add_reason(parser)
 
 

@@ -219,9 +219,9 @@ def rescheduled(headers: Mapping[str, Header], **changes: Header) -> Headers:
 
 
 def was_rescheduled(headers: Mapping[str, Header]) -> bool:
-    """Returns whether a delayed event has failed, or was postponed by its queue's limits. Otherwise it was published
-    with a delay."""
-    return number(headers, ATTEMPTS) > 0 or number(headers, PUT_OFF) > 0
+    """Returns whether a delayed event has failed, was postponed by its queue's limits, or waits for newer code.
+    Otherwise it was published with a delay."""
+    return number(headers, ATTEMPTS) > 0 or number(headers, PUT_OFF) > 0 or NEWER_SINCE in headers
 
 
 def unasked(headers: Mapping[str, Header]) -> Headers:

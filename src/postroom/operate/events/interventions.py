@@ -22,5 +22,5 @@ def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:
 
 
 def retry_failed_events(broker: Broker, queue: str) -> int:
-    """Makes a queue's delayed events due now if they have failed or limits have postponed them. Returns how many."""
+    """Makes a queue's delayed events due now if they have failed or were postponed. Returns how many."""
     return broker.make_due(queue, awaits_retry)

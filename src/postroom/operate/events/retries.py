@@ -30,5 +30,5 @@ def is_retry(headers: Headers, body: bytes) -> bool:
 
 
 def awaits_retry(message: Message) -> bool:
-    """Returns whether a delayed event has failed, is a Celery task's retry, or was postponed by limits."""
+    """Returns whether a delayed event has failed, is a Celery task's retry, or was postponed by a consumer."""
     return h.was_rescheduled(message.headers) or is_retry(message.headers, message.body)
