@@ -65,6 +65,12 @@ def test_an_unknown_queue(stage: Stage) -> None:
     assert stage.log() == "postroom: no worker is assigned to a queue 'plane'; did you mean 'plain'?\n"
 
 
+def test_a_jobs_queue_is_named_with_celerys_flag(stage: Stage) -> None:
+    consumer = stage.consumer("-Q", "plain")
+    assert consumer.wait(PATIENCE) == 1
+    assert stage.log() == "postroom: 'plain' is not one of Celery's queues, as -Q expects: use --queue plain\n"
+
+
 def test_a_broker_in_memory_is_refused(stage: Stage) -> None:
     consumer = stage.consumer("--all", app="tests.apps.in_memory", POSTROOM_BROKER="")
     assert consumer.wait(PATIENCE) == 1

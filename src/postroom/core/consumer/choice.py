@@ -4,6 +4,7 @@ import logging
 from collections.abc import Iterable
 from typing import Final, Literal
 
+from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, did_you_mean, job_is_on
@@ -41,6 +42,10 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
         if name not in known:
             if name in declared.without_worker:
                 raise UnknownQueue(f"no worker here for {name}: workers are found {WHERE}")
+            if (own_name := name.removeprefix(CELERY_PREFIX)) in known:
+                raise UnknownQueue(
+                    f"{own_name!r} is not one of Celery's queues, as -Q expects: use --queue {own_name}"
+                )
             with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
             hint = job_is_on(name, with_job) or did_you_mean(name, list(known))
             raise UnknownQueue(f"no worker is assigned to a queue {name!r}{hint}")
