@@ -32,7 +32,7 @@ def test_a_full_disk_is_said_and_costs_nothing(
     consumer = opened(Consumer(broker))
     held = consumer.take("q", 5)
     _limit(broker, consumer, pages=1)
-    with pytest.raises(NotPublished, match=r"queue 'q': event \S+ not published: the disk .* is full: make room"):
+    with pytest.raises(NotPublished, match=r"queue 'q': job \S+ not enqueued: the disk .* is full: make room"):
         broker.publish("q", [_large()], 0, 30)
     large = {"postroom-traceback": "x" * 300_000}
     burying = threading.Thread(target=lambda: consumer.bury(held[0], large))

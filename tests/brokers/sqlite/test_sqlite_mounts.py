@@ -47,7 +47,7 @@ def test_a_database_that_is_mounted_without_its_folder_is_refused(shared: str, a
     for said in (problems, refused):
         assert "postroom.db is mounted by itself" in said
         assert "mount the folder that it is in" in said
-    assert "not published" in refused
+    assert "not enqueued" in refused
 
 
 @pytest.mark.medium

@@ -117,7 +117,7 @@ def test_a_server_that_does_not_answer(database: Database, broker: Broker) -> No
     with psycopg.connect(database.url.replace("+psycopg", "")) as locks:
         locks.execute("LOCK postroom.events IN ACCESS EXCLUSIVE MODE")
         began = time.monotonic()
-        with pytest.raises(PublishUnknown, match="may or may not be published"):
+        with pytest.raises(PublishUnknown, match="may or may not be enqueued"):
             broker.publish("mails", [message()], 0, 0.5)
         assert time.monotonic() - began < PATIENCE, "it would wait for ever"
     broker.publish("mails", [message()], 0, PATIENCE)

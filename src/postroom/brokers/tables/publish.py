@@ -42,20 +42,20 @@ class Call(Struct, eq=False):
 
     def fail(self, why: str, cause: Exception | None = None) -> None:
         """Records that the messages were not published."""
-        self.error = NotPublished(f"{self._name()} not published: {why}", [each.id for each in self.messages])
+        self.error = NotPublished(f"{self._name()} not enqueued: {why}", [each.id for each in self.messages])
         self.error.__cause__ = cause
 
     def doubt(self, why: str, cause: Exception | None = None) -> None:
         """Records that the messages may or may not have been published."""
         self.error = PublishUnknown(
-            f"{self._name()} may or may not be published: {why}; publish again with the same event_id",
+            f"{self._name()} may or may not be enqueued: {why}; enqueue again with the same event_id",
             [each.id for each in self.messages],
         )
         self.error.__cause__ = cause
 
     def _name(self) -> str:
-        events = f"event {self.messages[0].id}" if len(self.messages) == 1 else f"{len(self.messages)} events"
-        return f"queue {self.queue!r}: {events}"
+        jobs = f"job {self.messages[0].id}" if len(self.messages) == 1 else f"{len(self.messages)} jobs"
+        return f"queue {self.queue!r}: {jobs}"
 
 
 def take(calls: Sequence[Call]) -> list[Call]:
