@@ -106,7 +106,7 @@ def test_nothing_hinders_anybody(dashboard: Dashboard, page: Page) -> None:
     """Every page fits a phone, which is also as wide as a small window at 200 %. Axe sees half of the pages in light
     colours, and half in dark ones."""
     assert "token" not in page.url
-    page.get_by_text("Where its worker is").first.wait_for()  # the event runs for too long
+    page.get_by_text("Where its code is").first.wait_for()  # the event runs for too long
     page.goto(f"{dashboard.url}dead/")
     error = page.get_by_role("link", name="nobody can mend this").get_attribute("href")
     assert error is not None
@@ -135,7 +135,7 @@ def test_results_are_selected_with_the_keyboard(dashboard: Dashboard, page: Page
     page.keyboard.press("Space")
     assert page.get_by_text("Drop all").is_hidden()
     page.get_by_role("button", name="Drop 1 selected").press("Enter")
-    page.get_by_role("heading", name="Drop 1 event?").wait_for()
+    page.get_by_role("heading", name="Drop 1 job?").wait_for()
 
 
 def test_the_frame_has_an_icon_and_on_a_phone_one_row_for_its_menu(dashboard: Dashboard, page: Page) -> None:
@@ -149,7 +149,7 @@ def test_the_frame_has_an_icon_and_on_a_phone_one_row_for_its_menu(dashboard: Da
 
 
 def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> None:
-    page.get_by_text("Where its worker is").first.focus()
+    page.get_by_text("Where its code is").first.focus()
     page.keyboard.press("Enter")
     page.evaluate("""() => {
       window.said = [];
@@ -162,7 +162,7 @@ def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> 
     page.wait_for_function(
         "before => ![...document.querySelectorAll('p')].some(p => p.textContent === before)", arg=before
     )
-    assert page.evaluate("document.activeElement.textContent") == "Where its worker is"
+    assert page.evaluate("document.activeElement.textContent") == "Where its code is"
     assert page.evaluate("document.activeElement.parentElement.open")
     assert page.evaluate("said") == []
 
@@ -219,7 +219,7 @@ def test_an_event_that_hangs_is_stopped(stage: Stage, dashboard: Dashboard, page
     (letter,) = stage.dead("unhurried")
     assert "it was cancelled after" in h.text(letter.headers, h.REASON)
     assert "in swallow" in h.text(letter.headers, h.TRACEBACK)
-    page.get_by_text("No consumer reports a running event.").wait_for()
+    page.get_by_text("No worker reports a running job.").wait_for()
     stage.broker.purge_dead("unhurried")
     stage.publish("unhurried", {"do": "swallow"})  # for the other tests
 

@@ -188,7 +188,7 @@ def _times(title: str, times: Sequence[tuple[int, float, dict[int, int]]], whole
         "values": [
             ", ".join([*_percentiles(histogram).values(), f"mean {short_span(seconds / events)}"])
             if events
-            else "no events"
+            else "no jobs"
             for events, seconds, histogram in times
         ],
         "empty": not whole,

@@ -47,7 +47,7 @@ def consumers(request: HttpRequest) -> HttpResponse:
         **running_events(states, request.user, MAX_RUNNING),
         "at": snapshot.at,
     }
-    return answer(request, "consumers", f"Consumers of {wanted}" if wanted else "Consumers", context)
+    return answer(request, "consumers", f"Workers of {wanted}" if wanted else "Workers", context)
 
 
 def consumer_rows(queues: Sequence[ListedQueue], history: MetricsReader, counted: Sequence[str]) -> dict[str, Any]:

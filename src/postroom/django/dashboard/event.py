@@ -54,7 +54,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
             context["headers"] = [each for each in sorted(now.headers.items()) if not each[0].startswith(h.PREFIX)]
             if not any(each.traceback for each in its.attempts):
                 context["traceback"] = safe_lines(h.text(now.headers, h.TRACEBACK).rstrip())
-    return answer(request, "event", its.id or "Event", context, queue)
+    return answer(request, "event", its.id or "Job", context, queue)
 
 
 def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:

@@ -11,7 +11,7 @@ from .page import may_see_payloads
 
 _REASONS: Final[dict[str, str]] = {
     KeyWait.TURN: "its turn",
-    KeyWait.ORDER: "an earlier event of this key",
+    KeyWait.ORDER: "an earlier job of this key",
     KeyWait.LIMIT: "the limit of this key",
     KeyWait.RATE: "the rate of this key",
     KeyWait.QUEUE_LIMIT: "the queue's limit",

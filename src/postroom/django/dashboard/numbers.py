@@ -104,12 +104,10 @@ def delayed_note(states: Sequence[ListedQueue], snapshot: Snapshot) -> str:
     """Explains why the numbers of retrying and scheduled events are unknown or inexact. Empty if they are exact."""
     if (together := snapshot.listing.delayed_together) is not None:
         return (
-            "RabbitMQ does not count retrying and scheduled events by queue or by kind. "
+            "RabbitMQ does not count retrying and scheduled jobs by queue or by kind. "
             f"All queues together have {together:,}, including the timers of flows."
         )
     counts = [snapshot.delayed.get(state.queue) for state in states]
     if any(its and its.unread for its in counts):
-        return (
-            f"Numbers with ≥ or ≤ come from a sample: the {DELAYED_SAMPLE_SIZE} events of a queue that are due next."
-        )
-    return "Some retrying and scheduled events have not been counted yet." if None in counts else ""
+        return f"Numbers with ≥ or ≤ come from a sample: the {DELAYED_SAMPLE_SIZE} jobs of a queue that are due next."
+    return "Some retrying and scheduled jobs have not been counted yet." if None in counts else ""

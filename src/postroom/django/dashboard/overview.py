@@ -43,7 +43,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "any": bool(states),
         "find": wanted,
         "found": len(matching),
-        "now": [*totals, Number("Consumers", count(known), links.to("consumers"))],
+        "now": [*totals, Number("Workers", count(known), links.to("consumers"))],
         "hour": hour_numbers(total_activity(groups, history.last_hour) if history.wait(0) else None, "", links),
         "delayed_note": delayed_note(states, snapshot),
         "queues": [

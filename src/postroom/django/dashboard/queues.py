@@ -73,7 +73,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
     }
     if row["status"] == "no consumers" and not problems:
         context |= {
-            "verdict": "This queue has no consumers. Its events wait until one starts.",
+            "verdict": "This queue has no workers. Its jobs wait until one starts.",
             "level": row["level"],
         }
     return answer(request, "queue", queue, context, queue)

@@ -42,7 +42,7 @@ def remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remedy]:
     if state in _OF_RUNNING:  # of all queues, because another queue's events may occupy the pool
         return [Remedy("Show what is running", reverse("postroom:consumers", fragment="running"))]
     if state in _OF_CONSUMERS:
-        return [Remedy("Show consumers", reverse("postroom:consumers"))]
+        return [Remedy("Show workers", reverse("postroom:consumers"))]
     offered = _of_queue(state, problem.queue, snapshot) if problem.queue else []
     return offered if offered[1:] and may_change(user, problem.queue) else offered[:1]
 

@@ -48,7 +48,7 @@ def verdict(snapshot: Snapshot) -> str:
         return f"{fine}." if queues else "There are no queues yet."
     consumers = sum(state.figures.consumers for state in snapshot.listing.queues if state.figures)
     if snapshot.problems[0].state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not consumers:
-        return "No consumer is connected, so all events wait."
+        return "No worker is connected, so all jobs wait."
     return counted(len(snapshot.problems), "problem")
 
 
@@ -92,7 +92,7 @@ def queue_row(
     oldest = max(filter(None, (part.figures_or_empty.oldest for part in behind)), default=None)
     consumers = None if main.error else main.figures_or_empty.consumers
     now = event_numbers(group, snapshot, links, sleeping)
-    now.append(number("Consumers", count(consumers), links.to("consumers", queue=queue)))
+    now.append(number("Workers", count(consumers), links.to("consumers", queue=queue)))
     now.append(number("Oldest", span(oldest), now[0].address))
     hour = hour_numbers(activity if history.wait(0) else None, queue, links)
     postponed = sum(part.put_off for part in parts)
@@ -111,7 +111,7 @@ def queue_row(
         "held_back": held_back(report for part in behind for report in part.reports),
         "dropped": sum(each.dropped for each in activity.intervals),
         "prefetched": sum(report.prefetched for part in parts for report in part.reports),
-        "postponed": counted(postponed, "postponed event") if postponed else "",
+        "postponed": counted(postponed, "postponed job") if postponed else "",
         "waiting_flows": counted(main.waiting_flows, "waiting flow") if main.waiting_flows else "",
     }
 

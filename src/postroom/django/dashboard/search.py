@@ -223,7 +223,7 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
         "gaps": selection.result.gaps,
         "back": search_url(**given),
     }
-    return answer(request, "action", f"{name.capitalize()} {counted(selection.total)}?", context)
+    return answer(request, "action", f"{name.capitalize()} {counted(selection.total, 'job')}?", context)
 
 
 def _apply(request: HttpRequest, name: str, given: dict[str, str]) -> HttpResponse:
@@ -276,8 +276,8 @@ def _done(request: HttpRequest) -> str:
     if its is None or not selected.isdecimal():
         return ""
     if not changed.isdecimal():
-        return f"{counted(int(selected))} are being {its.done}. Reload this page to see how many are left."
+        return f"{counted(int(selected), 'job')} are being {its.done}. Reload this page to see how many are left."
     rest = int(selected) - int(changed)
-    return f"{counted(int(changed))} {its.done}." + (
+    return f"{counted(int(changed), 'job')} {its.done}." + (
         f" {rest:,} had started or changed meanwhile." if rest > 0 else ""
     )

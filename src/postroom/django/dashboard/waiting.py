@@ -50,4 +50,4 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         "most": WAITING,
         "gaps": found.gaps,
     }
-    return answer(request, "waiting", "Waiting events", context, queue)
+    return answer(request, "waiting", "Waiting jobs", context, queue)

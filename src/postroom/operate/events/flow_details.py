@@ -86,7 +86,7 @@ class FlowEvent(Struct, frozen=True):
                 return f"next attempt in {span(self.due)}, after {error}" if error else f"due in {span(self.due)}"
             case EventState.READY:
                 return "it waits for a worker"
-        return "a consumer has it"
+        return "a worker has it"
 
 
 class FlowDetails(Struct, frozen=True):

@@ -113,7 +113,7 @@ class SearchHit(Struct):
     def time_label(self) -> str:
         """The word that says what ``at`` is."""
         words: dict[str, str] = {
-            EventState.READY: "published",
+            EventState.READY: "enqueued",
             EventState.DELAYED: "due",
             "finished": "ended",
             EventState.DEAD: "died",

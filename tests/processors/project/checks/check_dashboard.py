@@ -112,7 +112,7 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
     queue_json_publish("orders", "a")
     assert postroom.published("orders")  # the transaction of the test counts as committed
     page = text(staff, "/queues/")
-    assert "No consumer is connected" in page
+    assert "No worker is connected" in page
     assert "nobody consumes it, 1 event waiting" in page
     assert "No dead letters." in dead(staff)
 

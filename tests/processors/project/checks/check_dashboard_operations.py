@@ -129,7 +129,7 @@ def test_charts_have_values_and_name_the_release_that_is_slower(staff: Client) -
     measured(600, "v3", orders=Counts(100, seconds=240.0))
     eventually(lambda: "v3" in text(staff, "/queues/queue/orders/"))
     page = text(staff, "/queues/queue/orders/")
-    assert "Slower since release v2 &lt;b&gt;.</strong> An event takes 2.4 s on average, and took 100 ms" in page
+    assert "Slower since release v2 &lt;b&gt;.</strong> A job takes 2.4 s on average, and took 100 ms" in page
     for value in ("100 succeeded, 4 failed", "4 failed, 1 of them dead", "p50 ≤ 3 s, .* mean 2.5 s"):
         assert re.search(rf"<title>\d\d:\d\d \(release v2 &lt;b&gt;\): {value}", page)
     assert "slower since release v2" in text(staff, "/queues/")
@@ -170,8 +170,8 @@ def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, mon
 
     monkeypatch.setattr(type(broker()), "reports", refuse)
     page = text(staff, "/queues/consumers/")
-    assert "The consumers cannot be asked: no permission" in page
-    assert "No consumer answers" not in page
+    assert "The workers cannot be asked: no permission" in page
+    assert "No worker answers" not in page
 
 
 @pytest.mark.medium
@@ -192,7 +192,7 @@ def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     assert root.post("/queues/schedules/orders/", {"name": "stocktaking"}).status_code == 404
     assert root.get(address).status_code == 200
     assert not postroom.published("stocktaking")
-    assert "An extra event is published" in root.post(address, follow=True).content.decode()
+    assert "An extra job is enqueued" in root.post(address, follow=True).content.decode()
     assert len(postroom.published("stocktaking")) == 1
     assert [(each.who, each.action) for each in audit.audit_entries(broker(), 9)] == [("grace", "run")]
 

@@ -90,9 +90,9 @@ def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
 def test_a_queue_without_consumers_says_so(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     found(monkeypatch)
     delay("unserved", 1, 0, {})
-    assert row(staff, "unserved")["Consumers"] == "0"
+    assert row(staff, "unserved")["Workers"] == "0"
     assert ">no consumers<" in text(staff, "/queues/?find=unserved")
-    assert "This queue has no consumers." in text(staff, "/queues/queue/unserved/")
+    assert "This queue has no workers." in text(staff, "/queues/queue/unserved/")
 
 
 def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
@@ -100,7 +100,7 @@ def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
     for host, counts in (("good", Counts(9)), ("bad", Counts(1, 3))):
         record = MetricsRecord(host, 1, at, {"orders": counts}, backlog={"orders": Backlog(100, 10)})
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
-    eventually(lambda: "Failures by consumer" in text(staff, "/queues/queue/orders/"))
+    eventually(lambda: "Failures by worker" in text(staff, "/queues/queue/orders/"))
     page = text(staff, "/queues/queue/orders/?period=15min")
     assert re.findall(r"(\d+) ready or prefetched</title>", page) == ["120", "0"]
     assert page.count("not known</title>") == 13

@@ -64,12 +64,12 @@ def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: 
     address = "/queues/search/drop/?q=503"
     assert f'href="{address}"' in text(root, "/queues/search/?q=503")
     preview = text(root, address)
-    assert "Drop 2 events?" in preview
+    assert "Drop 2 jobs?" in preview
     bury(postroom, 503, 4)
     form = {"marks": field(preview, "marks"), "reason": "<b>refunded"}
     assert staff.get(address).status_code == staff.post(address, form).status_code == 403
     assert root.post(address, {"marks": "payments:A"}).status_code == 503
-    assert "2 events dropped." in root.post(address, form, follow=True).content.decode()
+    assert "2 jobs dropped." in root.post(address, form, follow=True).content.decode()
     assert broker().figures("payments").dead == 2
     log = staff.get("/queues/audit/?queue=payments").content.decode()
     assert all(each in log for each in ("grace", "Dropped 2 events of payments", "&lt;b&gt;refunded"))
@@ -120,7 +120,7 @@ def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) ->
     bury(postroom, 503, 1, 2)
     root.post("/queues/queue/payments/", {"pause": ""})
     page = text(root, "/queues/")
-    assert "Retry 2 events?" in text(root, re.findall(r'href="([^"]*)">Retry all', page)[0])
+    assert "Retry 2 jobs?" in text(root, re.findall(r'href="([^"]*)">Retry all', page)[0])
     for_staff = text(staff, "/queues/")
     assert "Show them" in for_staff
     assert not re.search('Retry all|name="resume"', for_staff)
