@@ -72,7 +72,7 @@ def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) ->
     Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize("page", ON_POSTGRESQL, ids=name)
 def test_queues_in_postgresql(page: Path, tmp_path: Path, postgres_server: Postgres) -> None:

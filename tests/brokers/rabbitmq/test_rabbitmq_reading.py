@@ -238,7 +238,7 @@ def test_dead_letters_outlast_an_interrupted_reader(host: Host, error: type[Base
         if letter.id == buried[0]:
             if error is not KeyboardInterrupt:
                 raise error
-            signal.raise_signal(signal.SIGINT)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)  # wakes the caller, as Ctrl-C does
         return SweepAction.KEEP
 
     host.set_policy('{"delivery-limit": 1}')
