@@ -103,17 +103,22 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
             runs: dict[str, list[float]] = {name: [] for name in checkouts}
             for _ in range(PAIRS if "baseline" in checkouts and not seconds else 1):
                 for name, source in checkouts.items():
-                    with scene(broker) as here:
-                        site = Site(here, options, source)
-                        site.enqueue(backlog, keys, seconds)
-                        site.consumer()
-                        runs[name].append(site.rate())
+                    runs[name].append(_rate(broker, source, options, backlog, keys, seconds))
             rates = {name: round(median(measured)) for name, measured in runs.items()}
             progress(f"{shape}, {job}: {rates}")
             result.note(**{f"{shape}, {job}": rates})
             if "baseline" in runs:
                 ratio = median(map(truediv, runs["this"], runs["baseline"]))
                 result.at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
+
+
+def _rate(broker: str, source: object, options: dict[str, Any], backlog: int, keys: int, seconds: float) -> float:
+    """Returns the starts per second at which the code in ``source`` works off a new backlog."""
+    with scene(broker) as here:
+        site = Site(here, options, source)
+        site.enqueue(backlog, keys, seconds)
+        site.consumer()
+        return site.rate()
 
 
 def _neighbour_wait(broker: str, backlog: int) -> float:

@@ -90,9 +90,8 @@ def fields_in(body: bytes) -> dict[str, msgspec.Raw] | None:
 
 def check_known(name: str, parameters: frozenset[str], event: Message, clock: Callable[[], float]) -> None:
     """Raises NeedsNewerCode if a recent ``enqueue`` has given an argument that is none of the ``parameters``, as
-    during a deploy. Later it only warns, because the parameter may have been removed."""
-    if h.CALL not in event.headers:
-        return
+    during a deploy. Later it only warns, because the parameter may have been removed. The event must have the header
+    ``CALL``."""
     arguments = fields_in(event.body) or {}
     arguments.pop(SHAPES, None)
     if parameters.issuperset(arguments):
