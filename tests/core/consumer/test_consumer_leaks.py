@@ -11,16 +11,21 @@ def descriptors(pid: int) -> int:
     return sum("postroom.db" not in each for each in open_files(pid))
 
 
+def run_to_acknowledgement(stage: Stage, number: int) -> None:
+    """A kill between a job's last line and its acknowledgement would start a second executor, for the quarantine."""
+    stage.publish("plain", {"n": number})
+    stage.until(lambda: number in stage.ns() and stage.empty("plain"))
+
+
 def test_no_descriptor_is_left_of_a_dead_executor(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "plain")
-    stage.publish("plain", {"n": 0})
-    stage.until(lambda: stage.ns() == [0])
+    run_to_acknowledgement(stage, 0)
     before = descriptors(consumer.pid)
     for n in range(1, 6):
         (executor,) = children(consumer.pid)
         kill(executor)
-        stage.publish("plain", {"n": n})
-        stage.until(lambda: len(stage.ns()) == n + 1)  # noqa: B023
+        stage.until(lambda: stage.log(consumer).count("another is started") == n)  # noqa: B023
+        run_to_acknowledgement(stage, n)
     # Five executors would leave five.
     assert descriptors(consumer.pid) <= before + 4
     assert stage.stop(consumer) == 0
