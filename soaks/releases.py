@@ -60,6 +60,7 @@ STATE_WORDS = {
     r"^(attempt \d+: )?consumed\b": r"\1succeeded",
     r"^(state +dead), buried": r"\1, died",
     r"^(\d+) event(s? of \S+ (?:deleted|retried))$": r"\1 job\2",
+    r"^(ok +queue .*, 1) consumer$": r"\1 worker",
     r"^published(?=  +…$)": "enqueued",
 }
 """Patterns of the output that says "job" or the dashboard's word for a state since 0.5, and their replacements."""

@@ -217,8 +217,8 @@ def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str
     """Nobody publishes again, and no relay runs."""
     shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **AWAY)
     manage = str(PROJECT / "manage.py")
-    assert "outbox default: 3 events waiting" in (doctor := shop.python(manage, "postroom", "doctor").stdout)
-    assert "to fix it: manage.py postroom worker: consumers publish it" in doctor
+    assert "outbox default: 3 jobs waiting" in (doctor := shop.python(manage, "postroom", "doctor").stdout)
+    assert "to fix it: manage.py postroom worker: workers relay it" in doctor
     assert "relay" not in doctor
     checked = shop.python(manage, "postroom", "check", "outbox").stdout
     assert "OK: invites: 3 events in the outbox of default" in checked
@@ -258,7 +258,7 @@ with transaction.atomic():
 def test_moving_to_another_broker(shop: Shop) -> None:
     shop.runs("invite('a@x')\ninvite('b@x', delay=3600)")
     shop.env["PROJECT_BROKER"] = "sqlite:///postroom.db"
-    assert "2 events and 0 dead letters moved" in shop.manage("postroom", "move", "--from", "database")
+    assert "2 jobs and 0 dead letters moved" in shop.manage("postroom", "move", "--from", "database")
     assert shop.invited() == []
 
 

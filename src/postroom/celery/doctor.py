@@ -236,7 +236,7 @@ def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
         if isinstance(figures, Figures) and (figures.ready or figures.delayed) and not figures.consumers:
             yield Finding.problem(
                 f"queue {name}",
-                f"{counted(figures.ready + (figures.delayed or 0), 'task')} waiting, and no consumer",
+                f"{counted(figures.ready + (figures.delayed or 0), 'task')} waiting, and no worker",
                 f"add it to task_queues, or run postroom worker -Q {name.removeprefix(CELERY_PREFIX)}",
             )
 

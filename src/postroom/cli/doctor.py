@@ -1,6 +1,6 @@
 """Checks your settings, broker, queues and workers. Says what is wrong and how to fix it.
 
-It prints ``ok``, ``warning`` or ``problem`` for each item, and changes no event. In Django, an unapplied migration is
+It prints ``ok``, ``warning`` or ``problem`` for each item, and changes no job. In Django, an unapplied migration is
 a problem if it belongs to one of Postroom's apps, and otherwise a warning.
 """
 

@@ -64,11 +64,11 @@ def run(args: Any) -> None:
         raise PostroomError(f"there is no file {old.file}: correct the URL of --from")
     anything = False
     try:
-        with Progress("events") as progress:
+        with Progress("jobs") as progress:
             for moved in move_events(old, new, args.names, current.publish_timeout, progress):
-                what = [f"the steps and results of {counted(moved.results)}"] if moved.results else []
+                what = [f"the steps and results of {counted(moved.results, 'job')}"] if moved.results else []
                 if moved.events or moved.letters:
-                    what.append(f"{counted(moved.events)} and {counted(moved.letters, 'dead letter')}")
+                    what.append(f"{counted(moved.events, 'job')} and {counted(moved.letters, 'dead letter')}")
                 for each in what:
                     anything = True
                     record(new, args, "move", moved.queue, f"moved {each} into {moved.queue}")

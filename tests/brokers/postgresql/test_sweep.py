@@ -34,7 +34,7 @@ def test_unreachable_events_are_reported_and_handed_out(
     leaving.take(queue, 5)
     leaving.close()
     site.server.execute(damage, site.database)
-    assert any(f"5 events of {queue} are out of every consumer's reach" in what for what in problems(broker))
+    assert any(f"5 jobs of {queue} are out of every worker's reach" in what for what in problems(broker))
     consumer = site.consumer()
     assert ids(consumer.take(queue, 5, prefetch=100)) == ids(sent)
     broker.publish(queue, new := messages(2), 0, 30)

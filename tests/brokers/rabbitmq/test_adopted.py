@@ -138,7 +138,7 @@ def test_events_that_were_returned_run_once_and_are_no_suspects(stage: Stage) ->
 def test_its_events_move_to_another_broker(stage: Stage) -> None:
     publish_the_old_way(stage, *({"n": n} for n in range(20)))
     new = Stage(stage.folder, f"sqlite:///{stage.folder}/new.db")
-    assert "plain: 20 events and 0 dead letters moved" in postroom(new, "move", "plain", "--from", stage.url)
+    assert "plain: 20 jobs and 0 dead letters moved" in postroom(new, "move", "plain", "--from", stage.url)
     assert [json.loads(each.body)["n"] for each in new.broker.peek("plain", 100)] == list(range(20))
     assert stage.empty("plain")
     new.end()

@@ -150,7 +150,7 @@ def test_it_says_that_a_consumer_does_not_answer(simulated):
     simulated.until(lambda: simulated.broker.figures("orders").consumers == 1)
     consumer.send_signal(signal.SIGSTOP)
     (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
-    assert "A consumer does not answer" in left
+    assert "A worker does not answer" in left
     consumer.send_signal(signal.SIGCONT)
 
 

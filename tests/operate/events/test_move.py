@@ -159,10 +159,10 @@ def test_the_doctor_finds_what_was_left_and_the_command_moves_it(local: Project)
     local.environment["POSTROOM_BROKER"] = new = f"sqlite:///{local.folder}/new.db"
     doctor = local.command("doctor")
     old = f"sqlite:///{local.folder}/postroom.db"
-    assert f"1 event and 0 dead letters are left in {old}" in doctor.out
+    assert f"1 job and 0 dead letters are left in {old}" in doctor.out
     assert f"postroom move --from {old}" in doctor.out
     told = local.ok("move", "--from", "sqlite:///postroom.db")
-    assert told == f"{local.invites}: 1 event and 0 dead letters moved\n"
+    assert told == f"{local.invites}: 1 job and 0 dead letters moved\n"
     assert local.figures(local.invites)["ready"] == 1
     assert local.ok("move", "--from", old) == f"nothing waits in {old}\n"
     assert "are left in" not in local.command("doctor").out
@@ -188,6 +188,6 @@ def test_the_doctor_finds_what_was_left_in_a_file_of_any_name(local: Project) ->
     local.environment["POSTROOM_BROKER"] = f"sqlite:///{local.folder}/new.db"
     (local.folder / "empty.db").touch()
     doctor = local.command("doctor")
-    assert f"1 event and 0 dead letters are left in {old}" in doctor.out
+    assert f"1 job and 0 dead letters are left in {old}" in doctor.out
     assert not (local.folder / "new.db").exists()
     assert (local.folder / "empty.db").stat().st_size == 0

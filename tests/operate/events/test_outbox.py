@@ -158,7 +158,7 @@ def test_the_doctor_looks_at_it(shop: Shop) -> None:
     shop.commit(shop.invites, [70, 3])
     ill = shop.command("doctor")
     assert ill.status == 1
-    told = r"problem  outbox shop:connect: 2 events waiting, the oldest for \d\d s; no relay runs"
+    told = r"problem  outbox shop:connect: 2 jobs waiting, the oldest for \d\d s; no relay runs"
     assert re.search(told, ill.out)
     assert "to fix it: postroom relay" in ill.out
     relay = shop.start("relay")
@@ -178,7 +178,7 @@ def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, ag
     if has_relay:
         with closing(sqlite3.connect(shop.file)) as connection, connection:
             connection.execute("INSERT INTO postroom_relay VALUES ('elsewhere:1', ?)", [time.time()])
-    assert "problem  outbox shop:connect: 1 event waiting" in shop.command("doctor").out
+    assert "problem  outbox shop:connect: 1 job waiting" in shop.command("doctor").out
     assert sees(shop).status == 2
 
 
@@ -189,7 +189,7 @@ def test_a_search_that_finds_nothing_points_to_it(shop: Shop) -> None:
 
     assert "outbox" not in said("search", "ada@example.com")
     shop.commit(shop.invites, [70, 3])
-    told = "The outbox of shop:connect is not searched, and holds 2 events."
+    told = "The outbox of shop:connect is not searched, and holds 2 jobs."
     assert told in said("search", "ada@example.com")
     assert told in said("event", "invite-7")
     assert told not in said("search", "ada@example.com", "--queue", shop.idle)

@@ -124,7 +124,7 @@ def test_a_payload_type_that_no_json_becomes(local: Project) -> None:
 
 def test_looking_makes_no_file(local: Project) -> None:
     findings = _findings(local, status=0)
-    assert "does not exist yet, so no consumer uses it and no queue was checked" in findings[-1]["what"]
+    assert "does not exist yet, so no worker uses it and no queue was checked" in findings[-1]["what"]
     assert findings[-1]["level"] == "warning"
     assert not list(local.folder.glob("*.db*"))
 

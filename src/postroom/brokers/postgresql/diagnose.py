@@ -101,14 +101,14 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
     if read_only:
         yield Finding.problem(
             "server",
-            "default_transaction_read_only is on, as during a move: publishes are refused, and consumers wait",
+            "default_transaction_read_only is on, as during a move: enqueueing fails, and workers wait",
             "name the new server in the broker's URL, or turn the setting off for this database and role",
         )
         return False
     yield Finding.ok("server", f"PostgreSQL {version} answers in {took:.0f} ms")
     risks = (
         (not safe, "fsync is off: a crash of the machine can destroy the database", "ALTER SYSTEM RESET fsync"),
-        (not vacuums, "autovacuum is off: the tables grow with each event", "ALTER SYSTEM RESET autovacuum"),
+        (not vacuums, "autovacuum is off: the tables grow with each job", "ALTER SYSTEM RESET autovacuum"),
         (
             encoding not in ("UTF8", "SQL_ASCII"),
             f"the database has the encoding {encoding}: it refuses ids and names of steps with other letters",
@@ -117,13 +117,13 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
         (
             connected > MAX_CONNECTION_SHARE * most,
             f"{connected} of {most} connections are in use: it refuses further ones",
-            "raise max_connections, or let publishers connect through PgBouncer",
+            "raise max_connections, or let web processes connect through PgBouncer",
         ),
         (
             not can_listen(connection),
-            "a pooler stands in between and passes no notifications on: an idle consumer finds a new event up to a"
+            "a pooler stands in between and passes no notifications on: an idle worker finds a new job up to a"
             " second later",
-            "if that is too slow and your host offers a direct connection or session mode, give consumers that URL",
+            "if that is too slow and your host offers a direct connection or session mode, give workers that URL",
         ),
     )
     yield from (Finding.warning("server", what, remedy) for found, what, remedy in risks if found)
@@ -147,8 +147,8 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
         if there or may_create:
             yield Finding.warning(
                 "tables",
-                f"the schema {server.schema} has none yet, so no consumer uses it and no queue was checked",
-                "the first use makes them; if consumers already run, give this command their settings",
+                f"the schema {server.schema} has none yet, so no worker uses it and no queue was checked",
+                "the first use makes them; if workers already run, give this command their settings",
             )
         else:
             create = f'CREATE SCHEMA {schema} AUTHORIZATION "{user}"'
@@ -173,14 +173,14 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
     for sequence, target in connection.execute(sequences.BEHIND):
         yield Finding.problem(
             "tables",
-            f"the sequence {sequence} is behind its table, as after a move: new events would overtake older ones",
+            f"the sequence {sequence} is behind its table, as after a move: new jobs would overtake older ones",
             f"SELECT setval('{sequence}', {target})",
         )
     for queue, number in sweep.unreachable(connection).items():
         yield Finding.problem(
             "tables",
-            f"{number:,} events of {queue} are out of every consumer's reach, as after a move or a partial restore",
-            "start a consumer of that queue with this version of Postroom: it makes them ready within seconds",
+            f"{number:,} jobs of {queue} are out of every worker's reach, as after a move or a partial restore",
+            "start a worker of that queue with this version of Postroom: it makes them ready within seconds",
         )
     for table, left, vacuumed in connection.execute(_LEFT, (server.schema, MAX_DEAD_ROWS)):
         yield Finding.warning(

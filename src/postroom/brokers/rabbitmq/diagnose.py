@@ -104,7 +104,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
         yield Finding.warning(
             "policies",
             "they are unknown, because AMQP does not show them; message-ttl, max-length or expires on Postroom's"
-            " queues lose events, dead-letter-routing-key their retries",
+            " queues lose jobs, dead-letter-routing-key their retries",
             "name RabbitMQ's management API in the setting management, with a user that has the tag monitoring",
         )
         return
@@ -131,8 +131,8 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
             reported.add(policy)
             yield Finding.warning(
                 f"exchange {name}",
-                f"the policy {policy!r} applies to it: with an alternate-exchange, events for a missing queue count"
-                " as published",
+                f"the policy {policy!r} applies to it: with an alternate-exchange, jobs for a missing queue count"
+                " as enqueued",
                 "take Postroom's exchanges out of its pattern: rabbitmqctl list_policies",
             )
 

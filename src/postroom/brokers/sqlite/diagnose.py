@@ -46,7 +46,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
     if {"site-packages", "dist-packages"} & set(folder.parts):
         yield Finding.warning(
             "file",
-            f"{folder} holds installed packages; the file is deleted with them, and its events are lost",
+            f"{folder} holds installed packages; the file is deleted with them, and its jobs are lost",
             "set the broker to a file among your data, or to PostgreSQL",
         )
     if not os.access(folder, os.W_OK | os.X_OK):
@@ -58,18 +58,18 @@ def file(path: Path) -> Generator[Finding, None, bool]:
             yield (Finding.problem if disk.critical else Finding.warning)("file", disk.describe(), "make room")
         yield Finding.warning(
             "file",
-            f"{path} does not exist yet, so no consumer uses it and no queue was checked",
-            "the first use makes it; if consumers already run, give this command their setting broker",
+            f"{path} does not exist yet, so no worker uses it and no queue was checked",
+            "the first use makes it; if workers already run, give this command their setting broker",
         )
         return False
     if not os.access(path, os.R_OK | os.W_OK):
-        yield Finding.problem("file", f"this user cannot read and write {path}", f"ls -l {path}; consumers need both")
+        yield Finding.problem("file", f"this user cannot read and write {path}", f"ls -l {path}; workers need both")
     if path.stat().st_mode & 0o007:
         yield Finding.warning("file", f"every user of this machine may open {path}", f"chmod o= {path}")
     if path.stat().st_nlink > 1:
         yield Finding.warning(
             "file",
-            f"{path} has other names too (hard links); events are lost if two processes use different ones",
+            f"{path} has other names too (hard links); jobs are lost if two processes use different ones",
             f"find the others with  find / -xdev -samefile {path}  and delete them",
         )
     yield from _content(path)
@@ -86,7 +86,7 @@ def _file_system(folder: Path) -> Iterator[Finding]:
     elif kind.startswith(OF_HOST):
         yield Finding.warning(
             "file",
-            f"{folder} belongs to the host of this virtual machine ({kind}); events are lost if processes on both "
+            f"{folder} belongs to the host of this virtual machine ({kind}); jobs are lost if processes on both "
             "sides use the file",
             "put the file on a disk of the virtual machine, with Docker into a volume",
         )

@@ -42,8 +42,8 @@ MIN_LENGTH: Final = 3
 
 NEVER_ERASED: Final = (
     "Postroom cannot erase the value from logs, backups and disk space that the database has not reused yet, from "
-    "binary or encoded payloads, from live events and the ids of finished events before they expire, from attempts "
-    "that a consumer could not write to the history yet, or from events that are published meanwhile. If an error "
+    "binary or encoded payloads, from live events and the ids of finished jobs before they expire, from attempts "
+    "that a worker could not write to the history yet, or from jobs that are enqueued meanwhile. If an error "
     "message has the value as an ordinary word, it may stay in the list of problems, and in the record of alerts "
     "for at least 7 days after the problem is resolved. Positional arguments of Celery's and Django's tasks have no "
     "names, so user_id=7 misses task.delay(7); args=7 matches that value in any position of any task."
@@ -139,11 +139,11 @@ class _CoreStores:
         if figures.consumers and self._broker.delayed():  # an attempt may have failed between the two scans
             self._broker.browse(queue, EventState.DELAYED, visit)
         if not self._broker.shows_events and (figures.consumers or figures.ready > read[EventState.READY]):
-            hidden = f"the events of {queue} that consumers hold"
+            hidden = f"the jobs of {queue} that workers hold"
             if (unread := figures.ready - read[EventState.READY]) > 0:
-                hidden = f"{counted(unread, 'ready event')} of {queue}, nor those that consumers hold"
+                hidden = f"{counted(unread, 'ready job')} of {queue}, nor those that workers hold"
             self._erasure.left.append(
-                f"RabbitMQ does not show {hidden}: {AGAIN} when the events that wait now have run."
+                f"RabbitMQ does not show {hidden}: {AGAIN} when the jobs that wait now have run."
             )
         outcomes: Counter[CancelOutcome] = Counter()
         for event_id, state in found.items():
@@ -154,10 +154,10 @@ class _CoreStores:
             if outcome is CancelOutcome.CANCELLED:
                 self._erasure.counts[f"{'running' if state is EventState.IN_HAND else state} events of {queue}"] += 1
         if started := outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]:
-            self._erasure.left.append(f"{counted(started)} of {queue} had started: {AGAIN} after their end.")
+            self._erasure.left.append(f"{counted(started, 'job')} of {queue} had started: {AGAIN} after their end.")
         if marked := outcomes[CancelOutcome.MARKED]:
             self._erasure.left.append(
-                f"{counted(marked)} of {queue} will not run, but RabbitMQ keeps them until a consumer gets them."
+                f"{counted(marked, 'job')} of {queue} will not run, but RabbitMQ keeps them until a worker gets them."
             )
         if figures.dead or self._delete:
             chosen = partial(in_message, self._value)
@@ -208,7 +208,7 @@ class _CoreStores:
         if not store.keeps_details and store.find(value=self._value.plain, limit=1):
             self._erasure.left.append(f"The history in {store.where} keeps a hash of the value until it expires.")
         if store.find(id=self._value.plain, limit=1):
-            self._erasure.left.append("The value is the id of an event, which the history keeps until it expires.")
+            self._erasure.left.append("The value is the id of a job, which the history keeps until it expires.")
 
     def _await_recorders(self, consumers: Mapping[str, int]) -> None:
         """Polls the consumers until each has written the attempts that it had recorded at its first answer, for at
@@ -218,7 +218,7 @@ class _CoreStores:
         all_answer = complete(reports, {queue: number for queue, number in consumers.items() if number})
         if not all_answer:
             self._erasure.left.append(
-                f"A consumer does not answer, or runs with --in-process, and may yet write to the history: {AGAIN}."
+                f"A worker does not answer, or runs with --in-process, and may yet write to the history: {AGAIN}."
             )
         # Release 0.3 does not report its progress. Such a consumer, or a silent one, gets time for a write.
         if not all_answer or any(report.history is None for report in reports):

@@ -170,9 +170,9 @@ def outbox_gaps(queue: str = "") -> list[str]:
     for outbox in read_outboxes():
         waiting = sum(each.depth for name, each in outbox.waiting.items() if queue in ("", name))
         if waiting:
-            gaps.append(f"The outbox of {outbox.name} is not searched, and holds {counted(waiting)}.")
+            gaps.append(f"The outbox of {outbox.name} is not searched, and holds {counted(waiting, 'job')}.")
         elif outbox.error and not outbox.make:
-            gaps.append(f"Events may wait in the outbox of {outbox.name}, which cannot be read.")
+            gaps.append(f"Jobs may wait in the outbox of {outbox.name}, which cannot be read.")
     return gaps
 
 
@@ -257,9 +257,9 @@ class _Search:
         if not self._broker.shows_events and len(wanted) > 2 and (self._query.parent or self._is_list):
             # Nobody has asked for these, and to read them would hold up the consumers.
             wanted, delayed = (EventState.RUNNING, EventState.DEAD), 0
-            self.result.gaps.append("RabbitMQ's ready and delayed events are only read if you search for them.")
+            self.result.gaps.append("RabbitMQ's ready and delayed jobs are only read if you search for them.")
         if delayed > MAX_DELAYED:
-            self.result.gaps.append(f"The {counted(delayed, 'delayed event')} in RabbitMQ are too many to search.")
+            self.result.gaps.append(f"The {counted(delayed, 'delayed job')} in RabbitMQ are too many to search.")
             delayed = 0
         for queue, its in self._broker.all_figures(self._queues).items():
             if not isinstance(its, Figures):
@@ -273,7 +273,7 @@ class _Search:
             try:
                 self._browse(queue, state, size, len(places) - number, held)
             except PostroomError as error:
-                self.result.gaps.append(f"The {state} events of {queue} were not searched: {error}")
+                self.result.gaps.append(f"The {state} jobs of {queue} were not searched: {error}")
         self._in_hand(held, consumers)
 
     def _sizes(self, figures: Figures, all_delayed: int) -> dict[EventState, int]:
@@ -322,9 +322,7 @@ class _Search:
         else:
             ended = "late"
         of_all = (
-            f"of the {size:,} {state} events of {queue}"
-            if self._broker.counts_exactly
-            else f"{state} events of {queue}"
+            f"of the {size:,} {state} jobs of {queue}" if self._broker.counts_exactly else f"{state} jobs of {queue}"
         )
         if ended == "full":
             self.result.more.add(state)
@@ -333,7 +331,7 @@ class _Search:
         elif state is EventState.READY and not self._broker.shows_events and read < size:
             self.result.more.add(EventState.READY)
             self.result.gaps.append(
-                f"Only {read:,} of the {size:,} ready events of {queue} were searched, because RabbitMQ shows only "
+                f"Only {read:,} of the {size:,} ready jobs of {queue} were searched, because RabbitMQ shows only "
                 f"the first {MAX_PEEKED:,}, and none that has a key."
             )
 
@@ -351,7 +349,7 @@ class _Search:
             reports = self._broker.reports(asked, REPORT_TIMEOUT)
         except PostroomError as error:
             reports = []
-            self.result.gaps.append(f"The consumers could not be asked: {error}")
+            self.result.gaps.append(f"The workers could not be asked: {error}")
         running = {(report.queue, each.event): (each, report) for report in reports for each in report.running}
         answers = Counter(report.queue for report in reports)
         partly_named = {report.queue for report in reports if report.started > len(report.running)}
@@ -371,13 +369,12 @@ class _Search:
         if partly_named and (not sees or held.keys() - running.keys()):
             others = "are shown as prefetched, and may be running or waiting" if sees else "were not searched"
             self.result.gaps.append(
-                f"A consumer names at most {MAX_RUNNING} running events of a queue, and only the first of a batch. "
-                f"The other events that consumers of {_listed(sorted(partly_named))} hold {others}."
+                f"A worker names at most {MAX_RUNNING} running jobs of a queue, and only the first of a batch. "
+                f"The other jobs that workers of {_listed(sorted(partly_named))} hold {others}."
             )
         if not sees and asked and not self._is_list:
             self.result.gaps.append(
-                "RabbitMQ does not show the events that consumers hold. Running ones were searched by id and "
-                "name only."
+                "RabbitMQ does not show the jobs that workers hold. Running ones were searched by id and name only."
             )
 
     def finished(self, of_flows: list[str]) -> None:
@@ -473,7 +470,7 @@ class _Search:
         if created(self._value.text) is not None:  # it is an id
             return
         by = "their whole id" if has_older else "their id, name and error"
-        gap = f"In the history, events are found only by {by}, and by the fields that their queue names in search_by."
+        gap = f"In the history, jobs are found only by {by}, and by the fields that their queue names in search_by."
         if has_older:
             gap += f" The latest {RECENT:,} attempts were searched in full."
         indexed = {queue.name for queue in registry.queues() if queue.search_by}

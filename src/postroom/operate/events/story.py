@@ -89,7 +89,7 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
     seconds_left = min(seconds / 2, max(seconds / 4, deadline - time.monotonic()))
     story.children = search_events(broker, SearchQuery(parent=event), MAX_CHILDREN, seconds_left)
     if story.children.timed_out or not broker.shows_events:
-        story.gaps.append("Events that it has published may be missing from the list until they have run.")
+        story.gaps.append("Jobs that it has enqueued may be missing from the list until they have run.")
     return story
 
 

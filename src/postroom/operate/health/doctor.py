@@ -149,20 +149,20 @@ def diagnose_secrets_file(current: Settings) -> Finding | None:
 
 def _outbox(outbox: OutboxState, about: str) -> Finding:
     if outbox.make:
-        return Finding.problem(about, "its tables are missing, so publishing in a transaction fails", outbox.make)
+        return Finding.problem(about, "its tables are missing, so enqueueing in a transaction fails", outbox.make)
     if outbox.error:
         return Finding.problem(
             about, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
         )
     depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
-    what = "it is empty" if age is None else f"{counted(depth)} waiting, the oldest for {age:,.0f} s"
+    what = "it is empty" if age is None else f"{counted(depth, 'job')} waiting, the oldest for {age:,.0f} s"
     severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
-        return level(about, what, "postroom worker: consumers publish it; if one runs, its log says why not")
+        return level(about, what, "postroom worker: workers relay it; if one runs, its log says why not")
     if outbox.relays == 0:
         start = "postroom relay, under your supervisor (postroom deploy prints it); postroom run has one"
-        return level(about, f"{what}; no relay runs, so events of a killed process are not published", start)
+        return level(about, f"{what}; no relay runs, so the jobs of a killed process stay there", start)
     if severity is not Level.OK:
         late = f"{what}, although {counted(outbox.relays, 'relay')} run"
         return level(about, late, "usually the broker does not accept it: the relay's log says why")
@@ -190,7 +190,7 @@ def _left_behind(current: Settings) -> Iterator[Finding]:
         events = sum(each.ready + (each.delayed or 0) for each in figures)
         letters = sum(each.dead for each in figures)
         if events or letters:
-            what = f"{counted(events)} and {counted(letters, 'dead letter')} are left in {url}"
+            what = f"{counted(events, 'job')} and {counted(letters, 'dead letter')} are left in {url}"
             yield Finding.warning(
                 "broker",
                 f"{what}, which this application does not use",
@@ -310,7 +310,7 @@ def _without_problem(state: ListedQueue) -> Iterator[Finding]:
         yield Finding.warning(about, shared_with(other), SHARED_REMEDY)
         return
     if figures is None:
-        yield Finding.ok(about, "it does not exist yet; the first publish or worker creates it")
+        yield Finding.ok(about, "it does not exist yet; the first job or worker creates it")
     else:
         at_work = f", {how_long(state.running)}" if state.running else ""
-        yield Finding.ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'consumer')}{at_work}")
+        yield Finding.ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'worker')}{at_work}")
