@@ -88,7 +88,8 @@ define venv
 	    $$python -m venv --clear .venv; \
 	fi
 endef
-INSTALL := $(PYTHON) -m pip install -qq --disable-pip-version-check --constraint constraints.txt --editable
+# Most modules are never imported, so they are compiled only on demand.
+INSTALL := $(PYTHON) -m pip install -qq --no-compile --disable-pip-version-check --constraint constraints.txt --editable
 
 # What the example needs, a tenth of what the tests need. Updated when the pinned versions change.
 .venv/.example: pyproject.toml constraints.txt

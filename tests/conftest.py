@@ -45,11 +45,17 @@ def pytest_make_collect_report(
         return (yield)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Hides the collected tests and their imports from the garbage collector. Each full collection would otherwise
     stop all threads for 0.3 s of processor time, which is longer than some timeouts in tests."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

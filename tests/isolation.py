@@ -33,9 +33,12 @@ class FileScheduling(LoadScopeScheduling):
             if nodeid.startswith(folder):  # one child process serves a Django project and a database
                 database = re.search(r"\[(postgres|mariadb)", nodeid)
                 return folder + (database[1] if database else "")
-        if "rabbitmq" in nodeid and self.config.getoption("tier") == "short" and not self.config.getoption("area"):
+        if "rabbitmq" in nodeid and self._has_few_rabbitmq_tests():
             return "rabbitmq"  # so that only one node is started
         return nodeid.partition("::")[0]
+
+    def _has_few_rabbitmq_tests(self) -> bool:
+        return self.config.getoption("tier") in ("short", "medium") and not self.config.getoption("area")
 
 
 @pytest.hookimpl(optionalhook=True)

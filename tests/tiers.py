@@ -18,7 +18,7 @@ from testbed.installed import NOT_INSTALLED
 from tests.django_projects.collection import Check
 
 TESTS = Path(__file__).resolve().parent
-CONFORMANCE = TESTS / "brokers/conformance"
+CONFORMANCE = "tests/brokers/conformance/"
 
 
 class Tier(IntEnum):
@@ -69,7 +69,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     areas = [TESTS / area for area in config.getoption("area")]
     selected, deselected = [], []
     for item in items:
-        is_chosen = _tier_of(item) is Tier[name] or any(map(item.path.is_relative_to, areas))
+        is_chosen = config.stash[TIERS][item.nodeid] is Tier[name] or any(map(item.path.is_relative_to, areas))
         (selected if is_chosen else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
@@ -102,7 +102,7 @@ def _tier_of(item: pytest.Item) -> Tier:
         tier = Tier.slow
     else:
         tier = Tier.short
-    if item.path.is_relative_to(CONFORMANCE):
+    if item.nodeid.startswith(CONFORMANCE):
         return tier
     return max([tier, *(TIER_OF_A_REPEAT.get(name, tier) for name in _markers_of_parameters(item))])
 

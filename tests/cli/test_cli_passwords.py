@@ -159,7 +159,7 @@ def test_a_url_is_taken_apart_at_its_last_at_sign() -> None:
 
 @pytest.mark.medium
 @pytest.mark.rabbitmq
-def test_such_passwords_log_in_as_they_are(rabbit_node: RabbitNode) -> None:
+def test_such_passwords_log_in_to_rabbitmq_as_they_are(rabbit_node: RabbitNode) -> None:
     place = rabbit_node.url.rpartition("@")[2]
     api = rabbit_node.management_url.removeprefix("http://")
     for number, password in enumerate(["p/a#s?s[w]o@r:d", "61749/&=+%zz", "\uff0f ü"]):

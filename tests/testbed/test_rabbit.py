@@ -6,7 +6,7 @@ from tests.brokers.conformance.site import messages
 pytestmark = pytest.mark.rabbitmq
 
 
-def test_a_reset_leaves_nothing_of_earlier_tests(rabbit_node):
+def test_a_reset_of_rabbitmq_leaves_nothing_of_earlier_tests(rabbit_node):
     for url in (rabbit_node.url, rabbit_node.add_vhost("forgotten")):
         broker = connect(url)
         broker.publish("leftover", messages(1), 0, 30)
