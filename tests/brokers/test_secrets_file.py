@@ -103,7 +103,7 @@ def test_postgresql_decides_whether_quotes_belong_to_the_password(tmp_path):
         assert logs_in(tmp_path, url, NAME, '"a" # b')
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_rabbitmq_decides_whether_a_comment_belongs_to_the_password(tmp_path, rabbit_node):
     rabbit_node.add_user("commenting", "a # b")

@@ -212,7 +212,7 @@ def test_a_terminated_task_is_revoked(local: Project) -> None:
     assert (shop.result("it")[0], shop.dead()) == ("REVOKED", {})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_rate_limit_holds_up_no_other_task(local: Project) -> None:
     shop = Shop(
         local,

@@ -45,7 +45,7 @@ def test_the_example_of_the_primer_works(tmp_path: Path) -> None:
     Story(tmp_path).tell(example)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_tasks_of_django(tmp_path: Path) -> None:
     """On Django 5.2 with the changes that the page names."""
     told = steps(TASKS)

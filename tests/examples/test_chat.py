@@ -46,7 +46,7 @@ class Browser:
             return str(answer.read().decode()), time.monotonic() - start
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)])
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=[pytest.mark.postgres, pytest.mark.slow])])
 def broker(request: pytest.FixtureRequest) -> Iterator[list[str]]:
     """The chat's options for this broker."""
     if request.param == "sqlite":

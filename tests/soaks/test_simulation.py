@@ -67,10 +67,16 @@ def play(seeds, hash_seed="0"):
 
 
 @pytest.mark.parametrize(
-    "first", [1, *(pytest.param(first, marks=pytest.mark.slow) for first in range(5, ROUNDS, 4))]
+    "seeds",
+    [
+        range(1, 2),
+        pytest.param(range(2, 5), marks=pytest.mark.medium),
+        *(pytest.param(range(first, first + 4), marks=pytest.mark.slow) for first in range(5, ROUNDS, 4)),
+    ],
+    ids=lambda seeds: str(seeds.start),
 )
-def test_rounds_keep_every_promise(first):
-    for outcome in play(range(first, first + 4)):
+def test_rounds_keep_every_promise(seeds):
+    for outcome in play(seeds):
         assert not outcome["broken"], outcome["report"]
         assert outcome["counts"]["runs"] > 0
 

@@ -89,7 +89,7 @@ CLOCK_CHANGES = [
 ]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("timezone", "change"), CLOCK_CHANGES)
 @given(
     seconds=st.lists(st.integers(0, 59), min_size=1, max_size=3, unique=True).map(sorted),

@@ -105,6 +105,7 @@ def test_outages_lose_and_repeat_no_task(simulated, seed):
     assert (sorted(simulated.ns("begin")), simulated.reasons(QUEUE)) == (sorted(ids), {})
 
 
+@pytest.mark.slow
 def test_on_a_server_an_orphan_finishes_or_is_terminated_or_crashes(project):
     if project.broker.startswith("sqlite"):
         pytest.skip("a file has no connection to lose")

@@ -18,7 +18,7 @@ QUEUES = (
 )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_all_together(stage: Stage) -> None:
     for queue in QUEUES:
         stage.publish(queue, 1)

@@ -140,6 +140,7 @@ def test_an_outbox_that_cannot_be_read_is_a_failure(stage, mode):
     assert "nothing has moved for 2 s: the outbox cannot be emptied" in stage.log()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["at the start", "later"])
 def test_an_unreachable_broker_is_a_failure(anywhere, when):
     stage, port = anywhere, urlsplit(anywhere.url).port

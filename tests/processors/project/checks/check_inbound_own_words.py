@@ -156,7 +156,7 @@ LOOKALIKES = (
 )  # fmt: skip
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("program", TEMPLATES)
 def test_sentences_in_the_words_of_the_rules_stay_at_every_position(program: str) -> None:
     kind, template = TEMPLATES[program]

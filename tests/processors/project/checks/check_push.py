@@ -141,7 +141,7 @@ def test_a_failing_device_does_not_concern_the_others(ada: str, services: PushSe
     assert sorted(each.address for each in services.received) == sorted(asked)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_service_that_wants_a_pause_gets_it(
     services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +226,7 @@ def test_a_paused_service_is_probed(services, monkeypatch, advance):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 def test_each_device_ends_with_the_newest_whatever_another_answers(seed, services, postroom):
     """Ada's devices fail at random, and her retries wait while more is sent. Bob's must get everything at once."""
     draw = random.Random(seed)
