@@ -159,7 +159,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
     severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
-        return level(about, what, "postroom worker: workers relay it; if one runs, its log says why not")
+        return level(about, what, "postroom worker: workers empty it; if one runs, its log says why not")
     if outbox.relays == 0:
         start = "postroom relay, under your supervisor (postroom deploy prints it); postroom run has one"
         return level(about, f"{what}; no relay runs, so the jobs of a killed process stay there", start)
