@@ -21,7 +21,7 @@ UNDERWAY = 0.5
 
 class Event(Struct):
     """``place`` orders the queue, None where the order is not certain; ``due`` is not before that time;
-    ``crashes`` counts since its latest publish."""
+    ``crashes`` counts since its latest publish, and so does ``unseen_returns`` (see ``Model.unsubscribed``)."""
 
     headers: Headers
     state: str
@@ -29,6 +29,7 @@ class Event(Struct):
     delayed: bool
     place: int | None
     crashes: int = 0
+    unseen_returns: int = 0
     given_back: bool = False
     acknowledged: float = 0.0
 
@@ -62,7 +63,7 @@ class Model:
         if event.crashes:
             assert delivery.returns >= 1, "a return was not counted"
         elif not event.given_back or self._site.can.keeps_positions:
-            assert delivery.returns == 0, "counted without a return"
+            assert delivery.returns <= event.unseen_returns, "counted without a return"
         event.state, event.delayed = IN_HAND, False
 
     def acknowledged(self, delivery: Delivery, now: float) -> None:
@@ -81,6 +82,12 @@ class Model:
             event = self._events[delivery.message.id]
             event.given_back = True
             self._returned(event)
+
+    def unsubscribed(self) -> None:
+        """A waiting event may have been in flight to the consumer. It goes back unseen, and RabbitMQ counts that."""
+        if not self._site.can.keeps_positions:
+            for event in self._of(WAITING):
+                event.unseen_returns += 1
 
     def crashed(self, now: float) -> None:
         for event in self._of(IN_HAND):

@@ -211,6 +211,8 @@ class History(RuleBasedStateMachine):
     def leave(self) -> None:
         """Unsubscribes, and sees to what came until then."""
         self.consumer.unsubscribe(self.queue)
+        if not self.paused:
+            self.model.unsubscribed()
         self.until_given_back()
 
     def until_given_back(self) -> None:
