@@ -88,7 +88,7 @@ def test_the_file_of_sqlite_is_deleted(start: Callable[..., Server], tmp_path: P
 @pytest.fixture
 def stream(rabbit_node: RabbitNode, tmp_path: Path) -> Any:
     """A node of which ``send_event`` uses the virtual host ``/``, where there is no stream of live events."""
-    configure(broker=rabbit_node.url)
+    configure(broker=rabbit_node.url, publish_timeout=PATIENCE)
     _delete(rabbit_node)
     yield rabbit_node
     _delete(rabbit_node)

@@ -71,7 +71,7 @@ def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
         running = EventStatus("running", progress=Progress(3, 10, "page 3"))
         stage.until(lambda: event_status("plain", event) == running)
         stage.open_gate()
-        stage.until(lambda: event_status("plain", event) == EventStatus("unknown"))
+        stage.until(lambda: event_status("plain", event) == EventStatus("unknown", outcome="succeeded"))
         assert event_status("plain", queue_json_publish("plain", {}, delay=60)).state == "delayed"
         assert event_status("kept", "never published") == EventStatus("unknown")
         waits = queue_json_publish("kept", {"n": 1})
