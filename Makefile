@@ -7,6 +7,8 @@ PARALLEL := -m pytest -n $(JOBS) --durations 5
 PYTEST := $(PYTHON) $(PARALLEL)
 # tests/tiers.py explains the tiers.
 SHORT := --tier short $(addprefix --area ,$(AREA))
+# The examples and our own tools run only with the versions in constraints.txt.
+ONLY_PINNED := $(addprefix --deselect tests/,examples/ soaks/ testbed/ test_borders.py)
 BROKER ?=
 POSTGRES ?= $(wildcard /usr/lib/postgresql/*/bin)
 CASE ?=
@@ -37,7 +39,7 @@ test-deps: ## installs the servers and programs that some tests need [as root on
 test-newest: ## `make test` on the newest Python here, with the newest dependencies
 test-lowest: ## `make test` on the oldest Python here, with the lowest versions that pyproject.toml allows
 test-newest test-lowest: test-%: .run/%/.made
-	@.run/$*/bin/python $(PARALLEL) $(SHORT)
+	@.run/$*/bin/python $(PARALLEL) $(SHORT) $(ONLY_PINNED)
 
 test-brokers: .venv/.made ## the RabbitMQ tests on RabbitMQ 4.0 and 4.3 [as root on Debian]
 	@failed=; \

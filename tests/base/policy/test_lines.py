@@ -170,7 +170,7 @@ class World:
             assert all(self.obstacle(number) for number in self.events.keys() - self.holders.keys())
 
 
-@pytest.mark.parametrize("seeds", [0, *(pytest.param(seeds, marks=pytest.mark.medium) for seeds in (1, 2, 3))])
+@pytest.mark.parametrize("seeds", [0, *(pytest.param(seeds, marks=pytest.mark.slow) for seeds in (1, 2, 3))])
 def test_every_event_ends_within_its_rules_and_leaves_nothing_behind(seeds):
     for seed in range(25 * seeds, 25 * seeds + 25):
         world, cancels = World(seed), seed % 2

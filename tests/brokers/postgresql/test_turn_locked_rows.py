@@ -231,7 +231,7 @@ def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         site.end()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scene", "row"),
     [*(("direct", row) for row in ROWS), ("pooled", "buried_event"), ("pooled", "event_with_a_key")],
