@@ -14,7 +14,7 @@ def descriptors(pid: int) -> int:
 def run_to_acknowledgement(stage: Stage, number: int) -> None:
     """A kill between a job's last line and its acknowledgement would start a second executor, for the quarantine."""
     stage.publish("plain", {"n": number})
-    stage.until(lambda: number in stage.ns() and stage.empty("plain"))
+    stage.until(lambda: stage.ns() == list(range(number + 1)) and stage.empty("plain"))
 
 
 def test_no_descriptor_is_left_of_a_dead_executor(stage: Stage) -> None:
