@@ -20,5 +20,5 @@ def used(pid: int) -> int:
 
 
 if __name__ == "__main__":
-    container.available_memory = lambda: max(0, MEMORY - used(os.getpid()))
+    container.available_memory = lambda limit=None: max(0, (limit or MEMORY) - used(os.getpid()))
     runpy.run_module("postroom", run_name="__main__")

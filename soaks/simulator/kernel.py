@@ -265,8 +265,9 @@ class Kernel:
     def resident(self, pid: int) -> int | None:
         return self.processes[pid].memory if pid in self.processes else None
 
-    def available_memory(self) -> int:
-        return self.memory - sum(process.memory for process in self.processes.values() if process.status is None)
+    def available_memory(self, *, limit: int | None = None) -> int:
+        used = sum(process.memory for process in self.processes.values() if process.status is None)
+        return (self.memory if limit is None else limit) - used
 
     def catch(self, wanted: Callable[[Process, str], bool], seconds: float) -> Process | None:
         """Waits until a process reaches a ``wanted`` step, and returns it while it is held before that step. Returns
