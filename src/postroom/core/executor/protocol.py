@@ -202,10 +202,12 @@ class CountConnections(Struct, tag=30, array_like=True):
 
 
 class ConnectionCount(Struct, tag=31, array_like=True):
-    """Up: the server accepts ``limit`` connections, of which ``free`` are left. Both are 0 if it has refused ours."""
+    """Up: the server accepts ``limit`` connections, of which ``free`` are left. Both are 0 if it has refused ours.
+    If ``is_pooled``, a pooler such as PgBouncer is in between, whose own limit is unknown."""
 
     limit: int
     free: int
+    is_pooled: bool = False
 
 
 class LogFailure(Struct, tag=32, array_like=True):

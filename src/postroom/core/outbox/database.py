@@ -142,6 +142,13 @@ class OutboxDatabase:
             ConnectionTarget.of(self._connection), lambda statement, values: len(self.do(statement, values))
         )
 
+    def backend_pid(self) -> int | None:
+        """Returns the process id that PostgreSQL or a pooler has announced, or None if the driver does not tell."""
+        connection = getattr(self._connection, "driver_connection", self._connection)  # SQLAlchemy wraps it
+        if hasattr(connection, "get_server_pid"):  # asyncpg
+            return int(connection.get_server_pid())
+        return getattr(getattr(connection, "info", None), "backend_pid", None)
+
     def file(self) -> str:
         """Returns the path of an SQLite database, or an empty string if it has none."""
         if self.dialect.vendor != "sqlite":
