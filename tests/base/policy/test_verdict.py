@@ -3,6 +3,7 @@
 import pytest
 from msgspec import structs
 
+from postroom.base.policy.blame import OVERDUE
 from postroom.base.policy.verdict import (
     Ack,
     Bury,
@@ -165,6 +166,17 @@ def test_a_failure_clears_a_suspicion() -> None:
     verdict = after(FailureKind.FAILED, message(suspect=True))
     assert isinstance(verdict, Reschedule)
     assert h.SUSPECT not in verdict.headers
+
+
+def test_kills_at_the_time_limit_do_not_count_towards_max_crashes() -> None:
+    event, limits = message(), Limits(max_attempts=10, backoff=4.0, max_crashes=2)
+    for how in (OVERDUE, OVERDUE, "exited with status 3", OVERDUE):
+        verdict = after_crash(event, how, limits, NOW)
+        assert isinstance(verdict, Reschedule)
+        event = Message(event.id, event.body, verdict.headers, event.published)
+    last = after_crash(event, "exited with status 3", limits, NOW)
+    assert isinstance(last, Bury)
+    assert last.headers[h.REASON] == "it killed 2 executors; the last exited with status 3"
 
 
 def test_a_crash_is_an_attempt() -> None:

@@ -249,16 +249,18 @@ def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> V
     signal SIGSEGV"."""
     headers = message.headers
     attempts = h.number(headers, h.ATTEMPTS) + 1
-    crashes = h.number(headers, h.CRASHES) + 1
+    lost_executors = h.number(headers, h.CRASHES) + 1
     first = h.moment(headers, h.FIRST_FAILED) or moment.now
     error = f"its executor {how}"
-    fresh = h.rescheduled(headers, attempts=attempts, crashes=crashes, first_failed=first, last_error=error)
+    fresh = h.rescheduled(headers, attempts=attempts, crashes=lost_executors, first_failed=first, last_error=error)
     fresh = _cleared(fresh)  # from now on its crashes mark it
     fresh.pop(h.TRACEBACK, None)
     fresh.pop(h.FAILED_STEP, None)
     fresh[h.LAST_CRASH] = attempts
     if how == OVERDUE:
         fresh[h.LAST_TIMEOUT] = attempts
+        fresh[h.TIMEOUT_KILLS] = h.number(headers, h.TIMEOUT_KILLS) + 1
+    crashes = lost_executors - h.number(fresh, h.TIMEOUT_KILLS)
     if crashes >= limits.max_crashes and how != OVERDUE:
         exhausted, reason = "max_crashes", f"it killed {crashes} executors; the last {how}"
     elif attempts >= limits.max_attempts:

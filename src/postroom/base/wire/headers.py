@@ -26,7 +26,8 @@ CALL_DETAILS: Final = "postroom-call-details"  # JSON: what the payload does not
 VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many failed attempts count towards max_attempts
 RETRIES: Final = "postroom-retries"  # how often its worker has raised a Retry that counts as no attempt
-CRASHES: Final = "postroom-crashes"  # how many crashes count towards max_crashes
+CRASHES: Final = "postroom-crashes"  # how many of its attempts have ended their executor
+TIMEOUT_KILLS: Final = "postroom-timeout-kills"  # how many of those were kills at the time limit, and so no crashes
 FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
 GENERATION: Final = "postroom-generation"  # how often it was rescheduled: distinguishes retry and redelivery
 PUT_OFF: Final = "postroom-put-off"  # how often its queue's limits have rescheduled it before it could start
@@ -66,6 +67,7 @@ _OF_FAILURES: Final = (
     ATTEMPTS,
     RETRIES,
     CRASHES,
+    TIMEOUT_KILLS,
     FIRST_FAILED,
     SUSPECT,
     HELD,

@@ -49,6 +49,7 @@ MAX_KNOWN: Final = 200_000  # verdicts that a reader keeps
 _REPORTED_HEADERS: Final = (
     h.ATTEMPTS,
     h.CRASHES,
+    h.TIMEOUT_KILLS,
     h.LAST_CRASH,
     h.FAILED_STEP,
     h.FIRST_FAILED,
