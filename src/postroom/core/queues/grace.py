@@ -16,6 +16,7 @@ def needed_grace() -> float:
             return MAX_GRACE
         for job in assignment.jobs.values() or [assignment]:
             is_bundled = job.target.__module__.startswith("postroom.") and not getattr(job.target, "is_job", False)
-            if job.options.timeout != DEFAULT_TIMEOUT and not is_bundled:
+            # The default is this very object. A declared timeout=300 is equal to it, but not identical.
+            if job.options.timeout is not DEFAULT_TIMEOUT and not is_bundled:
                 needed = max(needed, job.options.timeout or MAX_GRACE)
     return min(needed, MAX_GRACE)
