@@ -116,6 +116,10 @@ SETTINGS = tuple(
 MIN_SECRET_LENGTH = 32
 
 
+WORKER_ADVICE = "process_queue runs one job of a queue at a time by default; add --worker to run jobs side by side"
+"""What ``run`` and ``deploy`` say to an application with jobs, unless an option has chosen how they run."""
+
+
 def default_grace(is_worker: bool) -> float:
     """Returns the grace period of ``postroom worker``, or else that of ``process_queue``."""
     return WORKER_GRACE if is_worker else DEFAULT_GRACE

@@ -4,13 +4,18 @@ queues and settings.
 The output for Prometheus includes a Grafana dashboard. The supervisor waits 5 seconds longer than ``--grace``.
 """
 
+import sys
 from typing import Any
+
+from postroom.base.settings import WORKER_ADVICE
 
 from .app_and_broker import application_for
 from .errors import UsageError
 from .input import add_consumer_choice, pool_flags
 
 OUTPUTS = ("supervisor", "systemd", "kubernetes", "cron", "nagios", "prometheus")
+SUPERVISORS = ("supervisor", "systemd", "kubernetes")
+"""The outputs that start consumers."""
 
 
 def add_arguments(parser: Any) -> None:
@@ -39,6 +44,7 @@ def run(args: Any) -> None:
     if args.user is not None and in_containers:
         raise UsageError("in Kubernetes, the image says which user runs the processes: leave out --user")
     app = application_for(args)
+    from postroom.core.queues import registry
     from postroom.operate.deploy.files import deployment_files
 
     files = deployment_files(
@@ -53,3 +59,5 @@ def run(args: Any) -> None:
         namespace=args.kubernetes_namespace,
     )
     print(files, end="")
+    if args.output in SUPERVISORS and not args.worker and not pool_flags(args) and registry.has_jobs():
+        print(WORKER_ADVICE, file=sys.stderr)

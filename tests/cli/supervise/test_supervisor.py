@@ -188,6 +188,22 @@ def _command_line(pid: int) -> bytes:
         return b""
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--json",), ("--worker",)])
+def test_an_application_with_jobs_is_told_of_the_worker(
+    local: Project, run: Callable[..., Running], flags: tuple[str, ...]
+) -> None:
+    with (local.folder / "shop" / "workers.py").open("a") as file:
+        file.write("from postroom import job\n@job\ndef export() -> None: ...\n")
+    running = run(*flags)
+    running.until("consuming")
+    assert running.end() == 0
+    advice = [line for line in running.printed().splitlines() if "add --worker to run jobs side by side" in line]
+    assert len(advice) == (0 if "--worker" in flags else 1)
+    if "--json" in flags:
+        assert json.loads(advice[0])["program"] == "workers"
+
+
 @pytest.mark.medium
 def test_json_lines_are_objects(local: Project, run: Callable[..., Running]) -> None:
     running = run("--json", web=["python", "-c", "import time; print('hello'); time.sleep(600)"])

@@ -96,6 +96,12 @@ def add_queue(project: Project, queue: str, options: str = "") -> None:
         file.write(MORE.format(queue=queue, options=options))
 
 
+def add_job(project: Project, name: str, decorator: str, options: str = "") -> None:
+    parameter = "run: Run" if decorator == "flow" else ""
+    with (project.folder / "shop" / "workers.py").open("a") as file:
+        file.write(f"from postroom import Run, flow, job\n@{decorator}({options})\ndef {name}({parameter}): ...\n")
+
+
 def passed_on(project: Project, **more: str) -> None:
     """Further settings in the environment."""
     project.environment.update(more)
@@ -136,6 +142,27 @@ def test_the_grace_period_is_enough_for_the_longest_declared_timeout(local: Proj
     assert "TimeoutStopSec=905" in text
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("decorator", ["job", "flow"])
+def test_a_declared_timeout_gets_its_grace_although_it_equals_the_default(local: Project, decorator: str) -> None:
+    add_job(local, "first", decorator)
+    assert "--grace=25 " in local.ok("deploy", "systemd", "--worker")
+    add_job(local, "second", decorator, "timeout=300")
+    assert "--grace=300 " in local.ok("deploy", "systemd", "--worker")
+
+
+@pytest.mark.slow
+def test_an_application_with_jobs_is_told_of_the_worker(local: Project) -> None:
+    assert local.command("deploy", "systemd").err == ""
+    add_job(local, "export", "job")
+    result = local.command("deploy", "systemd")
+    assert " process_queue " in result.out
+    assert "--worker" not in result.out
+    assert result.err.endswith("add --worker to run jobs side by side\n")
+    for words in (["systemd", "--worker"], ["systemd", "--threads", "8"], ["cron"]):
+        assert local.command("deploy", *words).err == ""
+
+
 def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project) -> None:
     """PostgreSQL's client looks for certificates in the home, and Celery's tasks have no grace period by default."""
     units, programs = (local.ok("deploy", output, "--user", "shopper") for output in ("systemd", "supervisor"))
@@ -160,7 +187,7 @@ def test_a_dedicated_flow_has_one_consumer_for_its_three_queues(local: Project) 
     (local.folder / "shop" / "workers.py").write_text(
         "from postroom import flow\n@flow('trips', dedicated=True)\ndef book(run): ...\n"
     )
-    assert "programs=postroom-shop-queue@trips\n" in local.ok("deploy", "supervisor")
+    assert "programs=postroom-shop-queue@trips\n" in local.command("deploy", "supervisor").out
 
 
 def test_small_queues_share_a_consumer_and_an_executor(local: Project, supervisor: None) -> None:

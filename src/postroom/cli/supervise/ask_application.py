@@ -35,6 +35,7 @@ class Application(Struct):
     needed_grace: float = 0.0
     folders: list[str] = []  # the source folders of the modules that were imported
     mistake: str = ""  # why the application cannot run
+    has_jobs: bool = False
 
 
 async def ask(app: str) -> Application:
@@ -60,6 +61,7 @@ def _describe(app: str) -> Application:
             any(source.used for source in sources()),
             current.live_secret is not None,
             needed_grace(),
+            has_jobs=registry.has_jobs(),
         )
         if not answer.workers and not answer.programs:
             answer.mistake = (

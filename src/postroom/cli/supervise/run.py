@@ -7,7 +7,7 @@ from collections.abc import Callable
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
 
-from postroom.base.settings import LIVE, RELAY, WORKERS, default_grace
+from postroom.base.settings import LIVE, RELAY, WORKER_ADVICE, WORKERS, default_grace
 from postroom.base.system.child_processes import python
 from postroom.base.text.printable import show
 from postroom.errors import DeclarationError, PostroomError
@@ -34,7 +34,10 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
         grace = max(default_grace(is_worker), application.needed_grace)
     consumer = [*(["worker"] if is_worker else ["process_queue", "--all"]), "--each", "--app", app]
     programs = _programs(app, application, [*consumer, "--grace", f"{grace:g}", *pool], as_json)
-    supervisor = Supervisor(programs, grace, Output([program.name for program in programs], as_json))
+    output = Output([program.name for program in programs], as_json)
+    if application.has_jobs and not is_worker and not pool:
+        output.line(WORKERS, WORKER_ADVICE.encode())
+    supervisor = Supervisor(programs, grace, output)
     if not reload:
         return await supervisor.run()
     watching = asyncio.ensure_future(_watch(application.folders, supervisor.reload))

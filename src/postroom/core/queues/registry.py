@@ -47,6 +47,12 @@ def queues() -> list[Queue[Any]]:
     return [queue for _, queue in sorted(current().registry.queues.items())]
 
 
+def has_jobs() -> bool:
+    """Returns whether the application declares a job or a flow. The bundled apps do not count."""
+    targets = [job.target for each in assignments().values() for job in each.jobs.values() or [each]]
+    return any(getattr(each, "is_job", False) and not each.__module__.startswith("postroom.") for each in targets)
+
+
 def assignments() -> dict[str, Assignment]:
     """Returns the assignments of the workers that are imported already, keyed and sorted by their queue's name."""
     return dict(sorted(current().registry.assignments.items()))
