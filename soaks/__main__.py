@@ -10,7 +10,9 @@ SOAKS = {
     "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
     "simulation": "plays such rounds with the real consumer on a virtual clock, where each seed repeats exactly",
     "ordinary-day": "simulates slow jobs, bursts and deploys: none waits beside a free slot, and none runs twice",
-    "safe-defaults": "runs postroom worker against scarce resources (rows: postgresql, pool, sqlite, memory)",
+    "safe-defaults": "runs postroom worker against scarce resources (rows: pool, sqlite, memory)",
+    "neighbours": "runs 200 kinds of jobs beside a site, which must not suffer"
+    " (rows: one, three, one-pgbouncer, three-pgbouncer)",
     "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
     "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
     "alarm": "sets RabbitMQ's memory alarm under load",
@@ -67,7 +69,12 @@ ON_EACH_BROKER = (
 ON_SERVERS = ("deploy", "night")  # these run on each broker that has a server
 DATABASES = ("activity",)  # these run on several databases
 SEEDED = ("chaos", "simulation", "ordinary-day", "celery-differential")
-OPTIONS = {"seed": SEEDED, "seconds": (*SEEDED, "night"), "framework": ("chaos",), "database": DATABASES}
+OPTIONS = {
+    "seed": SEEDED,
+    "seconds": (*SEEDED, "night", "neighbours"),
+    "framework": ("chaos",),
+    "database": DATABASES,
+}
 """The options that only some cases take, with these cases."""
 
 
@@ -80,7 +87,9 @@ def main() -> int:
     parser = CaseParser("soaks", SOAKS)
     parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
     parser.add_argument("--seed", type=int, help="the seed of the first round")
-    parser.add_argument("--seconds", type=float, help="for how long rounds begin; night: the healthy load")
+    parser.add_argument(
+        "--seconds", type=float, help="for how long rounds begin; night: the healthy load; neighbours: each row"
+    )
     parser.add_argument("--framework", choices=("django", "sqlalchemy", "async-sqlalchemy"), help="of all rounds")
     args = parser.parse_case()
     given = {option: getattr(args, option) for option in OPTIONS if getattr(args, option) is not None}

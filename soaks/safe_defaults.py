@@ -1,7 +1,6 @@
 """``postroom worker`` without options drains a backlog of jobs that need something scarce. No job may fail, and no
-web request beside them.
+web request beside them. The soak ``neighbours`` covers the connections of a PostgreSQL server.
 
-- postgresql: three workers, whose Django jobs hold a connection for a second, on a server with 100 connections.
 - pool: jobs that hold a connection of SQLAlchemy's default pool for two seconds.
 - sqlite: Django jobs that read and then write in one transaction, on SQLite.
 - memory: jobs of 300 MB, with 1 GB to use.
@@ -13,9 +12,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
-
-import psycopg
+from contextlib import closing
+from functools import partial
 
 from soaks.apps import small_machine
 from testbed.database import Database
@@ -23,9 +21,8 @@ from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, database_of, scene
 
 APP = "soaks.apps.scarce"
-ROWS = {"postgresql": 1200, "pool": 200, "sqlite": 400, "memory": 30}
+ROWS = {"pool": 200, "sqlite": 400, "memory": 30}
 """The number of jobs in each row."""
-WEB_CONNECTIONS = 20
 TIMEOUT = 120.0
 
 
@@ -38,26 +35,25 @@ def run(short: bool = False, row: str | None = None) -> Result:
 
 
 def _play(result: Result, row: str, jobs: int) -> None:
-    on_server = row in ("postgresql", "pool")
+    on_server = row == "pool"
     with (
         scene("postgresql" if on_server else "sqlite") as here,
         database_of("postgres" if on_server else "sqlite", here) as (database, _),
     ):
         environment = {"ROW": row, "DATABASE": json.dumps(database.django), "DATABASE_URL": database.url}
         app = f"{APP}.workers"
-        if row in ("postgresql", "sqlite"):
+        if row == "sqlite":
             app, environment["DJANGO_SETTINGS_MODULE"] = "django", f"{APP}.settings"
         subprocess.run(
             [sys.executable, "-m", APP, str(jobs)], cwd=ROOT, env=here.environment(**environment), check=True
         )
         program = small_machine.__name__ if row == "memory" else "postroom"
-        count = 3 if row == "postgresql" else 1
-        workers = [here.start("-m", program, "worker", "--app", app, **environment) for _ in range(count)]
-        request = {"postgresql": lambda: _connect(database), "sqlite": lambda: _read(database)}.get(row)
+        worker = here.start("-m", program, "worker", "--app", app, **environment)
+        request = partial(_read, database) if row == "sqlite" else None
         began = time.monotonic()
-        dead, failed_requests, memory = _watch(here, jobs, request, workers[0].pid)
+        dead, failed_requests, memory = _watch(here, jobs, request, worker.pid)
         seconds = time.monotonic() - began
-        here.stop(workers)
+        here.stop([worker])
         progress(f"{row}: {len(here.effects())} jobs in {seconds:.1f} s")
         if dead:
             progress(here.log()[-3000:])
@@ -84,16 +80,9 @@ def _watch(here: Scene, jobs: int, request: Callable[[], None] | None, pid: int)
             try:
                 if request is not None:
                     request()
-            except (psycopg.OperationalError, sqlite3.OperationalError):
+            except sqlite3.OperationalError:
                 failed += 1
     return dead, failed, memory
-
-
-def _connect(database: Database) -> None:
-    """Holds as many connections as a web server with so many busy threads."""
-    with ExitStack() as connections:
-        for _ in range(WEB_CONNECTIONS):
-            connections.enter_context(closing(database.connect()))
 
 
 def _read(database: Database) -> None:

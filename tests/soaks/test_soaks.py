@@ -14,7 +14,9 @@ OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATAB
 ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in", "releases")]
 ON_POSTGRESQL = ("celery", "celery-kills", "safe-defaults")
 OF_RABBITMQ = [
-    case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, *ON_POSTGRESQL, "markdown-hostile")
+    case
+    for case in SOAKS
+    if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, *ON_POSTGRESQL, "markdown-hostile", "neighbours")
 ]
 ON_NODES_OF_THEIR_OWN = ("broker-restarts", "cluster-kill")
 
@@ -48,6 +50,11 @@ class TestOnPostgreSQL:
     @pytest.mark.parametrize("case", ON_POSTGRESQL)
     def test_short_form_without_a_choice_of_broker_holds(self, case: str) -> None:
         holds(case)
+
+    @pytest.mark.usefixtures("pgbouncer_installed")
+    @pytest.mark.parametrize("row", ["one", "three-pgbouncer"])
+    def test_short_form_of_neighbours_holds(self, row: str) -> None:
+        holds("neighbours", row=row)
 
 
 @pytest.mark.rabbitmq

@@ -1,1 +1,1 @@
-"""The application of the soak ``safe-defaults``. For two of its rows it is a Django project."""
+"""The application of the soak ``safe-defaults``. For its row ``sqlite`` it is a Django project."""

@@ -38,7 +38,7 @@ else:
     def work() -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SELECT count(*) FROM visits")
-            time.sleep(1 if ROW == "postgresql" else 0.02)
+            time.sleep(0.02)
             cursor.execute("INSERT INTO visits VALUES (1)")
 
 

@@ -1,0 +1,1 @@
+"""The Django project of the soak ``neighbours``, and the partners that its jobs call."""
