@@ -8,8 +8,8 @@ from testbed.cases import BROKERS, CaseParser
 from . import page
 
 BENCHES = {
-    "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, all without options"
-    " (rows: waits, awaits, computes, mixed, idle)",
+    "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, without options and tuned"
+    " (rows: waits, brief, awaits, computes, mixed, idle)",
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
     " (rows: rates, neighbour, cost)",

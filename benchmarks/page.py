@@ -24,6 +24,8 @@ SECONDS = "{:.1f} s"
 
 SYSTEMS = ("Postroom", "Celery", "Dramatiq", "Taskiq")
 LOADS = {"waits": "a job that waits 1 s", "awaits": "a job that awaits 1 s", "computes": "a job that computes"}
+TUNED_SYSTEMS = {"Postroom": "postroom", "Celery, tuned": "celery tuned", "Dramatiq, tuned": "dramatiq tuned"}
+TUNED_LOADS = {"waits": LOADS["waits"], "brief": "a job that waits 50 ms", "computes": LOADS["computes"]}
 
 ROWS: dict[str, dict[str, tuple[str, str]]] = {
     "defaults": {
@@ -32,6 +34,14 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for row, what in LOADS.items()
             for system in SYSTEMS
             if (row, system) != ("awaits", "Celery")
+        },
+        **{
+            f"a job that waits 50 ms: {system}": (f"brief/{system.lower()}/rate", "{:,.1f} / s") for system in SYSTEMS
+        },
+        **{
+            f"{what}, at full speed: {label}": (f"{row}/{contender}/steady", "{:,.1f} / s")
+            for row, what in TUNED_LOADS.items()
+            for label, contender in TUNED_SYSTEMS.items()
         },
         "idle memory: `postroom worker`": ("idle/postroom/mb", MEGABYTES),
     },

@@ -1,11 +1,12 @@
-"""Three jobs, declared as the quick start of the system in ``SYSTEM`` says. Each records its beginning and its end.
+"""Four jobs, declared as the quick start of the system in ``SYSTEM`` says. Each records its beginning and its end.
 
-``python -m benchmarks.apps.defaults NAME …`` enqueues a call for each name."""
+``python -m benchmarks.apps.defaults TIMES NAME …`` enqueues a call for each name, and repeats that so many times."""
 
 import asyncio
 import os
 import sys
 import time
+from collections import Counter
 
 from testbed.apps.record import record
 
@@ -16,6 +17,12 @@ TURNS = 2_000_000
 def waits() -> None:
     began = time.monotonic()
     time.sleep(1)
+    record(f"{began} {time.monotonic()}")
+
+
+def brief() -> None:
+    began = time.monotonic()
+    time.sleep(0.05)
     record(f"{began} {time.monotonic()}")
 
 
@@ -31,17 +38,17 @@ def computes() -> None:
     record(f"{began} {time.monotonic()}")
 
 
-FUNCTIONS = {function.__name__: function for function in (waits, awaits, computes)}
+FUNCTIONS = {function.__name__: function for function in (waits, brief, awaits, computes)}
 
 if SYSTEM == "postroom":
     import postroom
 
-    senders = {name: postroom.job(name)(function).enqueue for name, function in FUNCTIONS.items()}
+    jobs = {name: postroom.job(name)(function) for name, function in FUNCTIONS.items()}
 elif SYSTEM == "celery":
     from celery import Celery
 
     app = Celery(broker=URL)
-    senders = {name: app.task(name=name)(FUNCTIONS[name]).delay for name in ("waits", "computes")}
+    senders = {name: app.task(name=name)(FUNCTIONS[name]).delay for name in ("waits", "brief", "computes")}
 elif SYSTEM == "dramatiq":
     import dramatiq
     from dramatiq.brokers.rabbitmq import RabbitmqBroker
@@ -65,8 +72,12 @@ async def send_to_taskiq(names: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    if SYSTEM == "taskiq":
-        asyncio.run(send_to_taskiq(sys.argv[1:]))
+    calls = sys.argv[2:] * int(sys.argv[1])
+    if SYSTEM == "postroom":
+        for name, count in Counter(calls).items():
+            jobs[name].enqueue_many([()] * count)
+    elif SYSTEM == "taskiq":
+        asyncio.run(send_to_taskiq(calls))
     else:
-        for name in sys.argv[1:]:
+        for name in calls:
             senders[name]()

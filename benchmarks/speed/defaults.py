@@ -1,13 +1,24 @@
-"""Compares systems that are started as their quick starts say, on one RabbitMQ, with a backlog of ordinary jobs.
+"""Compares ``postroom worker`` without options with other systems, on one RabbitMQ, with a backlog of ordinary jobs.
 
-A rate counts the jobs that end in the ten seconds after the first one has begun. Memory is the largest PSS of all
-of a system's processes. ``postroom worker`` is also compared with the best fixed size within its ceiling.
+``rate`` counts the jobs that end in the ten seconds after the first one has begun. It is compared with that of the
+peers when they are started as their quick starts say.
+
+``steady`` is the rate in five seconds at full speed. It is compared with that of tuned peers, which have as many
+threads as our ceiling, or a process for each core if the job computes. Ours is measured from the tenth second on.
+Theirs is measured from the third, because their size is fixed.
+
+Rows without tuned peers compare ``postroom worker`` with its own fixed sizes. Memory is the largest PSS of all of a
+system's processes.
 """
 
+import math
+import os
 import subprocess
 import sys
 import time
+from contextlib import suppress
 
+import pika
 from msgspec import Struct
 
 from testbed import processes
@@ -16,9 +27,13 @@ from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-from .bench import PEERS_PYTHON, Figures, rounded
+from .bench import PEERS_PYTHON, Figures, Rounds, rounded
 
 APP = "benchmarks.apps.defaults"
+PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
+CORES = len(os.sched_getaffinity(0))
+CEILING = 256
+
 WORKER = f"postroom worker --app {APP}"
 PROCESS_QUEUE = f"postroom process_queue --all --app {APP}"
 PEERS = {
@@ -26,23 +41,50 @@ PEERS = {
     "dramatiq": f"dramatiq {APP}",
     "taskiq": f"taskiq worker {APP}:broker",
 }
+PEERS_QUEUES = {"celery": "celery", "dramatiq": "default", "taskiq": "taskiq"}
+TUNED_FOR_WAITING = {
+    # The large prefetch keeps Celery's threads supplied while their acknowledgements wait for its event loop.
+    "celery tuned": f"{PEERS['celery']} --pool threads --concurrency {CEILING} --prefetch-multiplier 64",
+    "dramatiq tuned": f"{PEERS['dramatiq']} --processes {CORES} --threads {CEILING // CORES}",
+}
+TUNED_FOR_COMPUTING = {
+    "celery tuned": f"{PEERS['celery']} --concurrency {CORES}",
+    "dramatiq tuned": f"{PEERS['dramatiq']} --processes {CORES} --threads 1",
+}
+SHARE_OF_TUNED = 0.9
 SHARE_OF_FIXED = 0.85
 
+FIRST_SECONDS = 10.0
+TUNED_WARM_UP = 3.0
+STEADY_SECONDS = 5.0
 
-class Load(Struct):
-    """``calls`` are the backlog. ``goal`` is the least ratio to the better of Celery and Dramatiq, and ``sizes`` are
-    the fixed processes and threads that are tried."""
+
+class Load(Struct, kw_only=True):
+    """The backlog repeats ``calls``. ``goal`` is the least ratio to the better default of Celery and Dramatiq."""
 
     calls: list[str]
     goal: float
-    sizes: list[tuple[int, int]]
+    fastest: float = 0.0
+    """More repetitions a second than any system can run. It decides the size of a backlog that must not run out."""
+    times: int | None = None
+    """The repetitions of a backlog that may run out. Otherwise a system could win by running only the cheap jobs."""
+    longest: float = 1.0
+    """The seconds that a job takes at most, if it does not wait for a core."""
+    tuned: dict[str, str] = {}
+    rounds: int = 1
+    """How often Postroom and the tuned peers take turns."""
+    sizes: list[tuple[int, int]] = []
+    """The fixed processes and threads that are tried."""
 
 
 ROWS = {
-    "waits": Load(["waits"] * 800, 1.5, [(1, 64), (2, 32)]),
-    "awaits": Load(["awaits"] * 2800, 5.0, [(2, 128)]),
-    "computes": Load(["computes"] * 400, 0.95, [(2, 1), (2, 2)]),
-    "mixed": Load((["waits"] * 4 + ["computes"]) * 100, 1.0, [(2, 8), (2, 32)]),
+    "waits": Load(calls=["waits"], goal=3.0, fastest=CEILING, tuned=TUNED_FOR_WAITING),
+    "brief": Load(calls=["brief"], goal=3.0, fastest=CEILING / 0.05, longest=0.05, tuned=TUNED_FOR_WAITING),
+    "awaits": Load(calls=["awaits"], goal=5.0, fastest=CEILING, sizes=[(2, 128)]),
+    "computes": Load(
+        calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=3
+    ),
+    "mixed": Load(calls=["waits"] * 4 + ["computes"], goal=1.0, times=100, sizes=[(2, 8), (2, 32)]),
     "idle": None,
 }
 
@@ -57,7 +99,7 @@ def run(short: bool = False, row: str | None = None) -> Result:
             if load is None:
                 _compare_idle(result, node)
             elif short:
-                result.at_least(f"{name}_rate", _measure(node, WORKER, load.calls[:100], 3.0)["rate"], 1)
+                result.at_least(f"{name}_rate", _play(node, WORKER, load, 3.0).rate(3.0), 1)
             else:
                 _compare(result, node, name, load)
     return result
@@ -69,35 +111,106 @@ def _compare(result: Result, node: RabbitNode, name: str, load: Load) -> None:
         f"fixed {count}x{threads}": f"{WORKER} --processes {count} --threads {threads}"
         for count, threads in load.sizes
     }
-    measured = {}
-    for contender, command in (peers | {"postroom": WORKER} | fixed).items():
-        measured[contender] = rounded(_measure(node, command, load.calls, 10.0))
-        progress(f"{name}: {contender} {measured[contender]}")
-    result.note(**{name: measured})
-    rates = {contender: figures["rate"] for contender, figures in measured.items()}
-    ours = rates["postroom"]
-    result.at_least(f"{name}_to_peers", ours / max(rates.get("celery", 0), rates["dramatiq"]), load.goal)
-    result.at_least(f"{name}_to_best_fixed", ours / max(rates[size] for size in fixed), SHARE_OF_FIXED)
+    # Postroom runs between the tuned peers, so that the machine's speed changes little between it and either.
+    in_turns = list(load.tuned.items())
+    in_turns.insert(len(in_turns) // 2, ("postroom", WORKER))
+
+    each: dict[str, list[Figures]] = {}
+    for contender, command in [*peers.items(), *in_turns * load.rounds, *fixed.items()]:
+        figures = _measure(node, contender, command, load)
+        each.setdefault(contender, []).append(figures)
+        progress(f"{name}: {contender} {rounded(figures)}")
+    measured = Rounds(each)
+    result.note(**{name: {contender: rounded(figures) for contender, figures in measured.items()}})
+
+    ours = measured["postroom"]["rate"]
+    better_default = max(measured[peer]["rate"] for peer in ("celery", "dramatiq") if peer in peers)
+    result.at_least(f"{name}_to_peers", ours / better_default, load.goal)
+    if load.tuned:
+        to_better_tuned = min(measured.ratio("postroom", peer, "steady") for peer in load.tuned)
+        result.at_least(f"{name}_to_tuned", to_better_tuned, SHARE_OF_TUNED)
+    if fixed:
+        result.at_least(f"{name}_to_best_fixed", ours / max(measured[size]["rate"] for size in fixed), SHARE_OF_FIXED)
     if name == "awaits":
-        result.at_least("awaits_to_taskiq", ours / rates["taskiq"], 1.0)
+        result.at_least("awaits_to_taskiq", ours / measured["taskiq"]["rate"], 1.0)
 
 
-def _measure(node: RabbitNode, command: str, calls: list[str], seconds: float) -> Figures:
+def _measure(node: RabbitNode, contender: str, command: str, load: Load) -> Figures:
+    """Runs a contender only for as long as its figures need. The jobs of the steady seconds must have time to end."""
+    if contender in load.tuned:
+        played = _play(node, command, load, TUNED_WARM_UP + STEADY_SECONDS + 2 * load.longest)
+        return {"steady": played.steady(TUNED_WARM_UP), "mb": played.memory}
+    if contender == "postroom" and load.tuned:
+        played = _play(node, command, load, FIRST_SECONDS + STEADY_SECONDS + 2 * load.longest)
+        return {"rate": played.rate(FIRST_SECONDS), "steady": played.steady(FIRST_SECONDS), "mb": played.memory}
+    played = _play(node, command, load, FIRST_SECONDS)
+    return {"rate": played.rate(FIRST_SECONDS), "mb": played.memory}
+
+
+class Played(Struct):
+    """``runs`` has the beginning and the end of each job, in seconds since the first one began."""
+
+    runs: list[tuple[float, float]]
+    memory: float
+    drained: bool
+
+    def rate(self, seconds: float) -> float:
+        if self.drained:
+            seconds = min(seconds, max(ended for _, ended in self.runs))
+        return sum(ended <= seconds for _, ended in self.runs) / seconds
+
+    def steady(self, since: float) -> float:
+        """A job counts with the share of its time that lies within the steady seconds. Jobs of one length end in
+        waves, so a count of their ends would depend on where the last wave falls."""
+        till = since + STEADY_SECONDS
+        shares = ((min(ended, till) - max(began, since)) / (ended - began) for began, ended in self.runs)
+        return sum(share for share in shares if share > 0) / STEADY_SECONDS
+
+
+def _play(node: RabbitNode, command: str, load: Load, seconds: float) -> Played:
     system = command.split()[0]
-    python = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
+    times = load.times or math.ceil(load.fastest * (seconds + 1))
     with scene(node) as here:
-        subprocess.run([python, "-m", APP, *calls], cwd=ROOT, env=here.environment(SYSTEM=system), check=True)
-        worker = here.start_program(python, "-m", *command.split(), SYSTEM=system)
+        _fill(here, system, load.calls, times)
+        worker = here.start_program(PYTHON, "-m", *command.split(), SYSTEM=system)
         if not until(lambda: bool(here.effects()), PATIENCE):
             raise RuntimeError(f"{command} runs no job:\n{here.log()[-3000:]}")
         first, memory = min(began for began, _ in _runs(here)), 0.0
-        while time.monotonic() < first + seconds:
-            time.sleep(1)
+        while (left := first + seconds - time.monotonic()) > 0:
+            time.sleep(min(left, 1))
             memory = max(memory, _memory(worker.pid))
         kill_group(worker)
-        ends = [ended for _, ended in _runs(here) if ended <= first + seconds]
-    elapsed = max(ends) - first if len(ends) == len(calls) else seconds
-    return {"rate": len(ends) / elapsed, "mb": memory}
+        runs = [(began - first, ended - first) for began, ended in _runs(here)]
+    drained = len(runs) >= times * len(load.calls)
+    if drained and load.times is None:
+        raise RuntimeError(f"{command} has run out of jobs: raise `fastest` of this row")
+    return Played(runs, memory, drained)
+
+
+def _fill(here: Scene, system: str, calls: list[str], times: int) -> None:
+    """Enqueues the calls so many times. A peer would need up to a minute for that, so its messages are copied."""
+    if system == "postroom":
+        _enqueue(here, system, calls, times)
+        return
+    _enqueue(here, system, calls, 1)
+    queue = PEERS_QUEUES[system]
+    with pika.BlockingConnection(pika.URLParameters(here.url)) as connection:
+        channel = connection.channel()
+
+        def wait_for_messages(count: int) -> None:
+            if not until(lambda: channel.queue_declare(queue, passive=True).method.message_count == count, PATIENCE):
+                raise RuntimeError(f"the queue of {system} does not have its {count} messages")
+
+        wait_for_messages(len(calls))
+        messages = [channel.basic_get(queue, auto_ack=True) for _ in calls]
+        for _, properties, body in messages * times:
+            channel.basic_publish("", queue, body, properties)
+        wait_for_messages(len(calls) * times)
+
+
+def _enqueue(here: Scene, system: str, calls: list[str], times: int) -> None:
+    command = [PYTHON, "-m", APP, str(times), *calls]
+    subprocess.run(command, cwd=ROOT, env=here.environment(SYSTEM=system), check=True)
 
 
 def _runs(here: Scene) -> list[tuple[float, float]]:
@@ -105,7 +218,11 @@ def _runs(here: Scene) -> list[tuple[float, float]]:
 
 
 def _memory(pid: int) -> float:
-    return sum(map(processes.pss, processes.tree(pid)))
+    megabytes = 0.0
+    for member in processes.tree(pid):
+        with suppress(OSError, RuntimeError):  # The process has ended.
+            megabytes += processes.pss(member)
+    return megabytes
 
 
 def _compare_idle(result: Result, node: RabbitNode) -> None:
