@@ -15,6 +15,8 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
+from postroom.base.databases.connections import is_in_transaction
+from postroom.base.databases.sqlite_locks import blocks_writers
 from postroom.base.system.submodules import import_submodule
 from postroom.base.wire.message import Message
 from postroom.errors import DeclarationError
@@ -124,10 +126,25 @@ class DjangoDatabase:
         )
 
 
-def _note_connection(**kwargs: Any) -> None:
-    """Tells ``postroom worker`` that the event uses the database, even if the project is not its application."""
-    if (scope := StatementScope.current()) is not None:
-        scope.has_connected = True
+def _note_connection(connection: Any, **kwargs: Any) -> None:
+    """Tells ``postroom worker`` that the event uses the database, even if the project is not its application. On
+    SQLite, that depends on the event's statements."""
+    if connection.vendor != "sqlite":
+        if (scope := StatementScope.current()) is not None:
+            scope.note_database_use()
+    elif _note_sqlite_lock not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _note_sqlite_lock)
+
+
+def _note_sqlite_lock(execute: Callable[..., Any], sql: str, params: object, many: bool, context: Any) -> Any:
+    """Notes a statement of an event for which other writers must wait. This is one of Django's
+    ``execute_wrappers``."""
+    scope = StatementScope.current()
+    if scope is not None and not scope.has_used_database:
+        driver = context["connection"].connection
+        if blocks_writers(sql, driver, bool(is_in_transaction(driver))):
+            scope.note_database_use()
+    return execute(sql, params, many, context)
 
 
 class PostroomConfig(AppConfig):

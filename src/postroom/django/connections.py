@@ -323,6 +323,8 @@ class _Use:
             return
         self._databases[database.alias] = database
         self.watch = self.watch or StatementWatch(self._connections)
+        if database.vendor != "sqlite" and (scope := StatementScope.current()) is not None:
+            scope.note_database_use()
         # A connection that Django does not keep would pay for this with each event. See ``idle_connections``.
         is_kept = database.settings_dict["CONN_MAX_AGE"] != 0 or database.settings_dict["OPTIONS"].get("pool")
         driver = database.connection

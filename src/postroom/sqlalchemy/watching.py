@@ -15,6 +15,7 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, SingletonThreadPool
 
 from postroom.base.databases import drivers
+from postroom.base.databases.sqlite_locks import blocks_writers
 from postroom.extend import StatementScope, StatementWatch
 
 _LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})
@@ -63,8 +64,10 @@ def _connected(connection: Connection) -> None:
         drivers.check_client(proxy.dbapi_connection, driver.info.backend_pid)
 
 
-def _executes(connection: Connection, *_: object) -> None:
+def _executes(connection: Connection, cursor: object, statement: str, *_: object) -> None:
     proxy, scope = connection.connection, StatementScope.current()
+    if scope is not None and not scope.has_used_database and _locks_sqlite(connection, statement):
+        scope.note_database_use()
     if (notes := proxy.record_info) is None:  # it is detached
         return
     if (watch := notes.get(_WATCH)) is not None:
@@ -78,6 +81,15 @@ def _executes(connection: Connection, *_: object) -> None:
         _watch(proxy, driver)
 
 
+def _locks_sqlite(connection: Connection, statement: str) -> bool:
+    """Returns whether other writers to an SQLite database must wait for this statement or its transaction."""
+    if connection.dialect.name != "sqlite" or _driver_of(connection) is None:
+        return False
+    proxy = connection.connection
+    in_transaction = getattr(proxy.driver_connection, "in_transaction", False)
+    return blocks_writers(statement, proxy.dbapi_connection, in_transaction)
+
+
 def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> None:
     reference = weakref.ref(proxy)  # the pool takes back a connection whose proxy is garbage
 
@@ -86,6 +98,9 @@ def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> No
 
     if proxy.record_info is not None:
         proxy.record_info[_WATCH] = StatementWatch(unless_returned)
+    is_server = isinstance(driver, drivers.PostgreSQL | drivers.MariaDB)
+    if is_server and (scope := StatementScope.current()) is not None:
+        scope.note_database_use()
 
 
 def _driver_of(connection: Connection) -> drivers.DriverConnection | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
+from postroom.base.databases import sqlite_locks
 from postroom.base.policy import prefetch
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
@@ -81,7 +82,7 @@ class OutcomeReport:
         seconds, place = time.monotonic() - started, item.place
         if self._memory_limit and not isinstance(error, Recalled) and self._memory() >= self._memory_limit:
             self.is_over_memory = idle = True
-        if self._watches_database and (scope := statements.scope.get()) is not None and scope.has_connected:
+        if self._watches_database and _has_used_database(error):
             self._watches_database = False
             self._send(UsedDatabase(self.runner.name))
         if error is not None:
@@ -180,6 +181,14 @@ class OutcomeReport:
         if self.measures_memory:
             self._peak = max(peak(), self._peak)  # the kernel's figure is approximate, and may fall slightly
         return self._peak
+
+
+def _has_used_database(error: BaseException | None) -> bool:
+    """Returns whether the event that has just ended used a server's connection, or competed for SQLite's lock."""
+    scope = statements.scope.get()
+    if scope is not None and scope.has_used_database:
+        return True
+    return error is not None and sqlite_locks.is_locked(error)
 
 
 def peak() -> int:

@@ -45,8 +45,8 @@ class StatementScope:
 
     outer: "tuple[StatementScope, ...]" = ()
     """The scopes of which this one is a part."""
-    has_connected = False
-    """Whether a connection has been used in this scope."""
+    has_used_database = False
+    """Whether this scope has used what a database has too little of: a server's connection, or SQLite's lock."""
 
     @staticmethod
     def current() -> "StatementScope | None":
@@ -71,6 +71,11 @@ class StatementScope:
 
     def __exit__(self, *_: object) -> None:
         scope.reset(self._token)
+
+    def note_database_use(self) -> None:
+        """Sets ``has_used_database``, also on the scopes of which this one is a part."""
+        for each in _with_outer(self):
+            each.has_used_database = True
 
     @property
     def watches(self) -> "set[weakref.ref[StatementWatch]]":
@@ -146,7 +151,6 @@ class StatementWatch:
         self._has_cancelled = False
         self._requests: set[threading.Event] = set()  # those that are in flight
         for each in self._scopes:
-            each.has_connected = True
             each.watches.add(weakref.ref(self, each.watches.discard))  # a WeakSet is not safe for threads
 
     def end(self) -> bool:
