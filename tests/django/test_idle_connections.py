@@ -216,3 +216,20 @@ for _ in range(2):
     site = project(tmp_path, {**database.django, "OPTIONS": options})
     site.env["PYTHONPATH"] += f":{Path(__file__).parents[2]}"
     assert run(site, script) == ["1", "True", "True"]
+
+
+def test_behind_pgbouncer_threads_share_a_persistent_connection(
+    tmp_path: Path, database: Database, bouncer: PgBouncer
+) -> None:
+    site = project(tmp_path, {**database.django, "PORT": bouncer.port, "CONN_MAX_AGE": None})
+    script = """
+from concurrent.futures import ThreadPoolExecutor
+def job():
+    with event():
+        ask("SELECT 1")
+        return connection.connection
+threads = [ThreadPoolExecutor(1) for _ in range(3)]
+used = [thread.submit(job).result() for thread in threads * 2]
+print(len({id(each) for each in used if not each.closed}))
+"""
+    assert run(site, script) == ["1"]

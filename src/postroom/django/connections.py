@@ -3,8 +3,9 @@
 On each thread that runs code of an event, a connection that is broken or older than CONN_MAX_AGE is closed before and
 afterwards, an open transaction is rolled back, and Django's wrapper is restored (``wrapper_state``). If a transaction
 is open before the event, it belongs to a test and its connection stays as it is. With the default of CONN_MAX_AGE,
-``idle_connections`` keeps what Django closes for a later event. ``runtime.statements`` watches the connections
-meanwhile, so that it can cancel their statements.
+``idle_connections`` keeps what Django closes for a later event. With another value, ``persistent_connections`` shares
+what Django keeps open among the threads. ``runtime.statements`` watches the connections meanwhile, so that it can
+cancel their statements.
 
 This covers the worker's thread, the steps of flows, ``on_buried``, and the threads of ``sync_to_async``. With
 ``thread_sensitive=False``, ``asyncio.to_thread`` and ``run_in_executor(None, …)``, each call starts clean. A thread
@@ -44,7 +45,7 @@ from postroom.base.databases import drivers
 from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
 
-from . import idle_connections
+from . import idle_connections, persistent_connections
 from .wrapper_state import WrapperState
 
 log = logging.getLogger("postroom")
@@ -67,11 +68,31 @@ class FreshConnections(ConsumeMiddleware):
     def before_fork(self) -> None:
         close_all()
 
+    def around_delivery(self, queue: str) -> AbstractContextManager[object]:
+        return _CLOSING_STRAYS
+
     def around_burial(self) -> AbstractContextManager[object]:
         return contextmanager(with_fresh_connections)("", ())
 
     def around_thread(self) -> AbstractContextManager[object]:
         return _around_call(StatementScope.for_thread())
+
+
+class _ClosingStrays:
+    """Closes the connections that a delivery has opened before or after its worker, for example in a validator of the
+    payload. They would otherwise stay on the idle thread."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        while _unfinished.strays:
+            alias, database = _unfinished.strays.popitem()
+            if not database.in_atomic_block:
+                close_or_warn(alias, database.close)
+
+
+_CLOSING_STRAYS: Final = _ClosingStrays()
 
 
 @contextmanager
@@ -84,8 +105,14 @@ def _when_connected(connection: Any, **kwargs: Any) -> None:
     if connection.vendor in ("postgresql", "mysql") and _after_cancellation not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _after_cancellation)
     # A wrapper that is not the thread's, such as a copy, is not cleaned up with the event either.
-    if (use := _unfinished.latest) is not None and any(each is connection for each in _wrappers()):
+    use = _unfinished.latest
+    is_in_event = use is not None or StatementScope.current() is not None
+    if not is_in_event or not any(each is connection for each in _wrappers()):
+        return
+    if use is not None:
         use.add(connection)
+    else:
+        _unfinished.strays[connection.alias] = connection
 
 
 def _after_cancellation(execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
@@ -145,11 +172,13 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
 
 
 class _Unfinished(threading.local):
-    """The uses on this thread that have not ended, each with a weak reference to the generator that will end it."""
+    """The uses on this thread that have not ended, each with a weak reference to the generator that will end it.
+    ``strays`` are the wrappers that the current delivery has connected outside a use."""
 
     def __init__(self) -> None:
         self.uses: dict[_Use, weakref.ref[Any]] = {}
         self.latest: _Use | None = None
+        self.strays: dict[str, Any] = {}
 
 
 _unfinished = _Unfinished()
@@ -195,7 +224,7 @@ _Tenants = dict[str, tuple[Any, bool]]
 """The arguments of django-tenants' ``set_tenant`` for each alias."""
 
 _idle: list[ThreadPoolExecutor] = []
-"""The threads of ``sync_to_async`` that no event uses. Their connections live as long as CONN_MAX_AGE says."""
+"""The threads of ``sync_to_async`` that no event uses."""
 
 
 class _EventThread:
@@ -298,6 +327,7 @@ class _Use:
     def __init__(self) -> None:
         self._held: set[str] = set()
         self._states: dict[str, WrapperState] = {}
+        self._loans: dict[str, persistent_connections.Loan] = {}
         self._databases: dict[str, Any] = {}
         self.watch: StatementWatch | None = None  # it begins with the first connection
         self.tenants: _Tenants = {}
@@ -310,11 +340,20 @@ class _Use:
             each.queries_log.clear()
             idle_connections.prepare(each)
             if each.connection is not None:
-                each.errors_occurred |= _has_unread_input(each)  # Django then checks whether it works
-                close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
-            self._states[each.alias] = WrapperState(each)
-            if each.connection is not None:
-                self.add(each)
+                self._adopt(each)
+            if persistent_connections.applies_to(each):
+                loan = self._loans[each.alias] = persistent_connections.Loan(each, self._adopt)
+                loan.begin()
+                self._states[each.alias] = WrapperState(each, loan.connect)
+            else:
+                self._states[each.alias] = WrapperState(each)
+
+    def _adopt(self, database: Any) -> None:
+        """Adds a wrapper whose connection is older than the event, or closes that if it is broken or too old."""
+        database.errors_occurred |= _has_unread_input(database)  # Django then checks whether it works
+        close_or_warn(database.alias, database.close_if_unusable_or_obsolete)
+        if database.connection is not None:
+            self.add(database)
 
     def add(self, database: Any) -> None:
         """Adds a connected wrapper to those whose statements can be cancelled, unless its transaction began before
@@ -355,6 +394,8 @@ class _Use:
         for each in _wrappers():
             if each.alias not in self._held:
                 _clean(each, self._states.get(each.alias), succeeded)
+                if each.alias in self._loans:
+                    self._loans[each.alias].end()
         (uses := _unfinished.uses).pop(self, None)
         _unfinished.latest = next(reversed(uses)) if uses else None
 

@@ -1,8 +1,10 @@
-"""Keeps PostgreSQL connections between events, so that an event does not pay for a new one.
+"""Keeps connections between events for all threads of the process, so that an event does not pay for a new one, and
+closes those that stay idle. ``persistent_connections`` parks those here that CONN_MAX_AGE asks for.
 
-Django still connects for each event and closes afterwards, so it sets the time zone and the role, and sends
-``connection_created``. Only the driver's ``connect`` is replaced: it returns an idle connection whose session has
-been reset, if there is one. A connection is closed whenever it is doubtful that the reset leaves nothing behind.
+Without CONN_MAX_AGE, this module reuses connections to PostgreSQL by itself. Django still connects for each event and
+closes afterwards, so it sets the time zone and the role, and sends ``connection_created``. Only the driver's
+``connect`` is replaced: it returns an idle connection whose session has been reset, if there is one. A connection is
+closed whenever it is doubtful that the reset leaves nothing behind.
 
 A time limit can raise between any two bytecodes, so there are no locks here. A connection belongs to the thread that
 has removed it from ``_idle``.
@@ -12,9 +14,10 @@ import atexit
 import os
 import re
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
@@ -23,7 +26,9 @@ from postroom.base.databases.drivers import CHECK_CLIENT
 from postroom.base.system.threads import new_lock, sleep, start
 from postroom.base.system.windows import register_at_fork
 
-MAX_IDLE: Final = 3.0  # less than the five seconds for which DROP DATABASE waits
+MAX_IDLE: Final = 1.5  # less than the five seconds for which DROP DATABASE waits
+MAX_IDLE_SPARE: Final = 30.0  # for the latest connection to a database, if CONN_MAX_AGE allows it
+MAX_SPARES: Final = 4  # databases that may have such a connection
 MAX_AGE: Final = 60.0  # so that new defaults of a role, and new addresses of a server, take effect
 PING_AFTER: Final = 0.1  # idle seconds. A connection can break without a sign, as when the server's machine restarts
 MAX_UNWANTED: Final = 4  # idle connections to other databases that may stay when a new one is opened
@@ -49,6 +54,30 @@ class Reusable(Protocol):
     def close(self) -> None: ...
 
 
+class Parked(ABC):
+    """A connection that can wait here for an event which asks for the same ``alias`` and ``parameters``."""
+
+    def __init__(self, alias: str, parameters: dict[str, Any]) -> None:
+        self.alias = alias
+        self.parameters = parameters
+        self.process = os.getpid()
+        self.since = time.monotonic()
+
+    def may_be_spare(self, now: float) -> bool:
+        """Returns whether it may stay for longer than ``MAX_IDLE``."""
+        return False
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @abstractmethod
+    def abandon(self) -> None:
+        """Gives it up in a forked child, without ending the parent's session."""
+
+
+P = TypeVar("P", bound=Parked)
+
+
 def prepare(database: Any) -> None:
     """Makes this Django connection reuse idle connections from now on. Does nothing unless it closes as Django's own
     PostgreSQL backend does, has no pool, and has a CONN_MAX_AGE of 0."""
@@ -60,7 +89,7 @@ def prepare(database: Any) -> None:
         driver = _Driver(database.Database, database.alias)
         database.execute_wrappers.insert(0, driver.watch)
         database.Database = driver
-        connection_created.connect(_when_connected)
+        connection_created.connect(close_idle_for_test_runner)
 
 
 def release(database: Any, succeeded: bool) -> None:
@@ -92,13 +121,34 @@ def release(database: Any, succeeded: bool) -> None:
     if not reset:
         kept.reusable.close()
         return
-    kept.since = time.monotonic()
-    _idle.append(kept)
+    park(kept)
+
+
+def park(parked: Parked) -> None:
+    """Keeps a connection until it is claimed, or has been idle for too long."""
+    parked.since = time.monotonic()
+    _idle.append(parked)
     if not _closing.locked():
         try:
             start(_close_when_due, "postroom-idle-connections")
         except RuntimeError:
             close_idle()
+
+
+def claim_newest(kind: type[P], parameters: dict[str, Any]) -> P | None:
+    """Removes and returns the most recently parked connection of this kind with these parameters, if there is one."""
+    for each in reversed(_idle.copy()):
+        if isinstance(each, kind) and each.parameters == parameters and _claim(each):
+            return each
+    return None
+
+
+def make_room(alias: str) -> None:
+    """Closes the oldest idle connection of this alias, if there is one."""
+    for each in _idle.copy():
+        if each.alias == alias and _claim(each):
+            each.close()
+            return
 
 
 def close_idle() -> None:
@@ -107,17 +157,24 @@ def close_idle() -> None:
         _close(kept)
 
 
-class _Kept:
+class _Kept(Parked):
+    """A connection whose session is reset between events."""
+
     def __init__(self, reusable: Reusable, alias: str, parameters: dict[str, Any]) -> None:
+        super().__init__(alias, parameters)
         self.reusable = reusable
-        self.alias = alias
-        self.parameters = parameters
-        self.process = os.getpid()
-        self.since = time.monotonic()
         self.expires = self.since + MAX_AGE
 
+    def close(self) -> None:
+        self.reusable.close()
 
-_idle: list[_Kept] = []
+    def abandon(self) -> None:
+        """Closes the socket without telling the server. The drivers never end another process's session."""
+        with suppress(OSError):
+            os.close(self.reusable.fileno())
+
+
+_idle: list[Parked] = []
 """The oldest first. The newest is used first, so that those that are not needed expire."""
 
 _closing = new_lock()
@@ -162,9 +219,9 @@ class _Driver:
 def _take(alias: str, parameters: dict[str, Any]) -> _Kept | None:
     """Claims and reopens the newest idle connection with these parameters. Returns None if it is broken, or if there
     is none; in the latter case it closes an outdated or surplus one to make room."""
-    idle = _idle.copy()
-    kept = next((each for each in reversed(idle) if each.parameters == parameters and _claim(each)), None)
+    kept = claim_newest(_Kept, parameters)
     if kept is None:
+        idle = [each for each in _idle.copy() if isinstance(each, _Kept)]
         # The parameters of an alias change with a tenant or a password.
         outdated = [each for each in idle if each.alias == alias and each.parameters != parameters]
         for each in outdated[:1] or idle[:-MAX_UNWANTED][:1]:
@@ -207,7 +264,7 @@ def _is_direct(connection: Any) -> bool:
     return direct
 
 
-def _claim(kept: _Kept) -> bool:
+def _claim(kept: Parked) -> bool:
     try:
         _idle.remove(kept)
     except ValueError:  # another thread was faster
@@ -215,9 +272,9 @@ def _claim(kept: _Kept) -> bool:
     return True
 
 
-def _close(kept: _Kept) -> None:
+def _close(kept: Parked) -> None:
     if _claim(kept):
-        kept.reusable.close()
+        kept.close()
 
 
 def _close_when_due() -> None:
@@ -226,28 +283,35 @@ def _close_when_due() -> None:
     while _closing.acquire(blocking=False):  # or another thread does it already
         try:
             sleep(0.5)
-            for kept in _idle.copy():
-                if time.monotonic() - kept.since >= MAX_IDLE:
-                    _close(kept)
+            _close_unneeded()
         finally:
             _closing.release()
         if not _idle:
             return
 
 
-def _when_connected(connection: Any, **kwargs: Any) -> None:
+def _close_unneeded() -> None:
+    """Closes the connections that have been idle for ``MAX_IDLE``, except for one spare for each database."""
+    now = time.monotonic()
+    with_spare: set[str] = set()
+    for kept in reversed(_idle.copy()):
+        if kept.alias not in with_spare and len(with_spare) < MAX_SPARES and kept.may_be_spare(now):
+            with_spare.add(kept.alias)
+        elif now - kept.since >= MAX_IDLE:
+            _close(kept)
+
+
+def close_idle_for_test_runner(connection: Any, **kwargs: Any) -> None:
     if connection.alias == NO_DB_ALIAS:  # a test runner copies or deletes a database, so nobody may be connected
         close_idle()
 
 
 def _after_fork_in_child() -> None:
-    """Closes the sockets of the idle connections that a fork has inherited, without telling the server, and replaces
-    the lock. The drivers never end another process's session."""
+    """Abandons the idle connections that a fork has inherited, and replaces the lock."""
     global _closing
     _closing = new_lock()
     while _idle:
-        with suppress(OSError):
-            os.close(_idle.pop().reusable.fileno())
+        _idle.pop().abandon()
 
 
 register_at_fork(after_in_child=_after_fork_in_child)

@@ -85,13 +85,17 @@ class Inbox(SQLInbox):
         database = connections[self._alias]
         if database.in_atomic_block:  # a test's own transaction
             return 0
+        was_connected = database.connection is not None
         try:
             done = act(partial(execute, database))
         except Error:
             close_or_warn(self._alias, database.close)
             raise
-        # No worker runs now, so nobody else would close an old connection.
-        database.close_if_unusable_or_obsolete()
+        # No worker runs now, so nobody else would close the connection.
+        if was_connected:
+            database.close_if_unusable_or_obsolete()
+        else:
+            close_or_warn(self._alias, database.close)
         return done
 
 

@@ -1,7 +1,7 @@
 """Undoes what an event has changed on a ``DatabaseWrapper`` of Django, which lives as long as its thread.
 
 The wrapper is restored instead of replaced, so that it keeps what the application has put there at its start, what it
-has learned about the server, and the connection that CONN_MAX_AGE asks for."""
+has learned about the server, and a connection that stays on its thread."""
 
 import functools
 from collections.abc import Callable
@@ -24,17 +24,20 @@ _MISSING: Final = object()
 
 class WrapperState:
     """The attributes and ``execute_wrappers`` that ``database`` had before an event. What connecting adds to them, as
-    a receiver of ``connection_created`` may, is no change by the event."""
+    a receiver of ``connection_created`` may, is no change by the event.
 
-    def __init__(self, database: Any) -> None:
+    During the event, ``around_connect`` is called instead of the wrapper's ``connect``, which is its argument."""
+
+    def __init__(self, database: Any, around_connect: Callable[[Callable[[], None]], None] | None = None) -> None:
         self.database = database
         self._its = its = vars(database)
         self._own_connect = its.get("connect")  # Django's test cases replace it to forbid a database
         self._size = len(its) + ("connect" not in its)
         self._saved = {name: its[name] for name in filterfalse(_OF_THE_CONNECTION.__contains__, its)}
         self._wrappers = database.execute_wrappers.copy()
+        connect = database.connect if around_connect is None else functools.partial(around_connect, database.connect)
         # This comes last, because a time limit may interrupt the constructor.
-        database.connect = functools.partial(self._connect, database.connect)
+        database.connect = functools.partial(self._connect, connect)
 
     def restore(self, close: Callable[[], None]) -> None:
         """Restores the wrapper. If one of its attributes has changed, this calls ``close``, because the attribute may

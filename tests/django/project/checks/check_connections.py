@@ -31,18 +31,17 @@ pytestmark = [
 @pytest.fixture(params=[0, 60, None], ids=["CONN_MAX_AGE=0", "CONN_MAX_AGE=60", "CONN_MAX_AGE=None"])
 def max_age(request: pytest.FixtureRequest) -> Iterator[float | None]:
     before = connection.settings_dict["CONN_MAX_AGE"]
-    connection.close()
+    module.close_all()
     connection.settings_dict["CONN_MAX_AGE"] = request.param
     yield request.param
     connection.settings_dict["CONN_MAX_AGE"] = before
-    connection.close()
+    module.close_all()
 
 
 def test_a_connection_is_kept_as_long_as_its_age_allows(max_age: float | None) -> None:
     with around("q", ()):
         Guest.objects.count()
         first = connection.connection
-    assert (connection.connection is None) == (max_age == 0)
     with around("q", ()):
         Guest.objects.count()
         assert (connection.connection is first) == (max_age != 0)
