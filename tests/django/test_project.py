@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+import postroom
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.rabbit import free_ports
@@ -319,6 +320,57 @@ def test_a_project_in_one_file(site: Site) -> None:
     parts = site.data / "parts.txt"
     with site.running(sys.executable, "one.py", "postroom", "run", cwd=site.data):
         eventually(lambda: parts.exists() and parts.read_text() == "7")
+
+
+CONFIGURED = """
+from pathlib import Path
+import django
+from django.conf import settings
+from postroom import job
+
+settings.configure(INSTALLED_APPS=["postroom.django"], USE_TZ=True)
+django.setup()
+
+@job
+def write(text: str) -> None:
+    Path("parts.txt").write_text(text)
+
+if __name__ == "__main__":
+    write.enqueue("7")
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_finds_the_queues_of_a_script_without_base_dir(site: Site) -> None:
+    (site.data / "one.py").write_text(CONFIGURED)
+    assert site.python("one.py", cwd=site.data).returncode == 0
+    parts = site.data / "parts.txt"
+    with site.running(sys.executable, "-m", "postroom", "worker", "--app", "one", cwd=site.data):
+        eventually(lambda: parts.exists() and parts.read_text() == "7")
+
+
+@pytest.mark.slow
+def test_a_file_beside_an_installed_program_is_not_abandoned(site: Site) -> None:
+    """A copy of the package stands for the installed one, in which earlier releases have created the file."""
+    installed = site.data / "site-packages"
+    shutil.copytree(Path(postroom.__file__).parent, installed / "postroom")
+    (installed / "server.py").write_text("import one")
+    (site.data / "one.py").write_text(CONFIGURED + "write.enqueue('8')")
+
+    def run_module(*words: str) -> str:
+        env = site.env | {"PYTHONPATH": str(installed)}
+        done = subprocess.run([sys.executable, "-m", *words], cwd=site.data, env=env, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    former = installed / "postroom" / "core" / "executor" / "postroom.db"
+    former.touch()
+    assert f"postroom move --from sqlite:///{former} " in run_module("postroom", "deploy", "cron", "--app", "one")
+    assert (site.data / "postroom.db").exists()
+    assert former.stat().st_size == 0
+    (installed / "postroom.db").touch()
+    run_module("server")
+    assert (installed / "postroom.db").stat().st_size > 0
 
 
 def test_process_queue_in_process(migrated: Site) -> None:

@@ -1,8 +1,6 @@
-"""What Postroom reads from Django's settings: ``POSTROOM``, and where the project writes."""
+"""What Postroom reads from Django's settings: ``POSTROOM``, and the defaults for live events."""
 
-import sys
 from collections.abc import Mapping
-from pathlib import Path
 
 from django.conf import settings
 
@@ -10,6 +8,8 @@ from postroom.base.pasted import trimmed
 from postroom.base.settings import SETTINGS
 from postroom.errors import SettingsError, did_you_mean
 from postroom.extend import ApplicationDatabase, current
+
+from .base_dir import base_dir
 
 # Not these two: the application is the project, and the outbox is in DATABASES.
 KEYS = tuple(name.upper() for name in SETTINGS if name not in ("app", "outbox"))
@@ -24,7 +24,7 @@ def take_settings(database: ApplicationDatabase | None = None) -> None:
     for key in given:
         if key not in KEYS:
             raise SettingsError(f"unknown key {key!r} of POSTROOM in settings{did_you_mean(str(key).upper(), KEYS)}")
-    current().configuration.use({**given, **_live(given)}, _base_dir(), "POSTROOM in settings", database)
+    current().configuration.use({**given, **_live(given)}, base_dir(given), "POSTROOM in settings", database)
 
 
 def _live(given: Mapping[str, object]) -> dict[str, object]:
@@ -34,13 +34,3 @@ def _live(given: Mapping[str, object]) -> dict[str, object]:
         return {}
     url = trimmed(str(given.get("LIVE_URL") or "")) or (":8001/live/" if settings.DEBUG else "/live/")
     return {"LIVE_URL": url, "LIVE_SECRET": given.get("LIVE_SECRET") or settings.SECRET_KEY}
-
-
-def _base_dir() -> str:
-    """Returns BASE_DIR, or by default the parent of the settings module's folder, as ``startproject`` sets it."""
-    base = getattr(settings, "BASE_DIR", None)
-    if base is not None:
-        return str(Path(base))
-    module = sys.modules.get(settings.SETTINGS_MODULE or "__main__")
-    file = getattr(module, "__file__", None)
-    return str(Path(file).resolve().parents[1 if settings.SETTINGS_MODULE else 0]) if file else str(Path.cwd())

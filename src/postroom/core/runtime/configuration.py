@@ -82,6 +82,18 @@ class Configuration:
         self.version = next(_versions)
         self.tell_children()
 
+    def existing_file(self, given: Mapping[str, object], base_dir: str | os.PathLike[str]) -> str | None:
+        """Returns the broker's file after a call of ``use`` with these arguments, if it is SQLite's and exists."""
+        other = copy.copy(self)
+        other._configured = {name.lower(): value for name, value in given.items()}
+        other._base_dir = os.fspath(base_dir)
+        with suppress(SettingsError):
+            location = other._location()
+            file = location.removeprefix("sqlite:///")
+            if file != location and os.path.isfile(file):  # noqa: PTH113
+                return file
+        return None
+
     def use_database(self, database: ApplicationDatabase) -> None:
         """Replaces the application's database, and keeps its settings."""
         self.database = database
