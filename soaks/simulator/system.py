@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
 from typing import Any
 
-from postroom.base.system import child_processes, container, disks, interruption, process_usage, threads
+from postroom.base.system import child_processes, container, disks, interruption, process_tree, process_usage, threads
 from postroom.core.executor import executor, fork, freeing, report
 
 from . import blocking, programs, sockets
@@ -90,6 +90,7 @@ def install(kernel: Kernel, seed: int) -> None:
                 "thread_demand": lambda _, ident: kernel.threads[ident].computed if ident else None,
                 "has_children": lambda *_: False,
             },
+            process_tree: {"is_visible": lambda: False},  # so no real process or socket is touched
             freeing: {"share_one_heap": _nothing},
             disks: {"of_this_process": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},

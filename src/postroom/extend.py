@@ -33,6 +33,8 @@ To connect an ORM
     outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them. ``relay_of_process`` and
     ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch`` let a time limit
     cancel a statement.
+To interrupt a call on another thread
+    ``start_waker`` returns a ``Waker``, which ends the call's wait for a socket or a child process.
 
 The other names are public ones of ``postroom``, which imports the features and so cannot be imported by them. Every
 name is imported on first use, so a process loads only what it needs.
@@ -82,6 +84,7 @@ __all__ = [
     "Transaction",
     "Transactions",
     "Uncommitted",
+    "Waker",
     "acancel_event",
     "aqueue_json_publish",
     "aqueue_json_publish_many",
@@ -117,6 +120,7 @@ __all__ = [
     "send_messages",
     "settings",
     "sources",
+    "start_waker",
     "store_of",
     "uncommitted",
     "wake_after_session",
@@ -131,6 +135,7 @@ if TYPE_CHECKING:
     from postroom.brokers.questions import Cancelling
     from postroom.brokers.transactions import Transactions
     from postroom.brokers.typed_stream import Record, Stream
+    from postroom.core.executor.waker import Waker, start_waker
     from postroom.core.history.store import store_of
     from postroom.core.outbox.after_commit import wake_after_session
     from postroom.core.outbox.connection import join_transaction
@@ -174,6 +179,7 @@ else:
     __getattr__ = lazy_names(
         __name__,
         {
+            ".core.executor.waker": ("Waker", "start_waker"),
             ".core.history.store": ("store_of",),
             ".brokers.typed_stream": (
                 "Record",

@@ -1,6 +1,8 @@
 """Raises an exception in another thread."""
 
 import ctypes
+from collections.abc import Callable
+from typing import Any
 
 
 def raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
@@ -9,3 +11,16 @@ def raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
     ctypes.pythonapi.PyThreadState_SetAsyncExc(
         ctypes.c_ulong(thread), None if error is None else ctypes.py_object(error)
     )
+
+
+def announcing(error: BaseException, on_raise: Callable[[], None]) -> type[BaseException]:
+    """Returns a class for ``raise_in_thread``, which cannot take an instance. The thread gets a copy of ``error``
+    instead, and calls ``on_raise`` before any of its ``except`` and ``finally`` blocks run."""
+    kind, arguments = type(error), error.args
+
+    class Interruption(BaseException):
+        def __new__(cls, *_: object) -> Any:
+            on_raise()
+            return kind(*arguments)
+
+    return Interruption

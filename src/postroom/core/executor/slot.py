@@ -1,21 +1,23 @@
 """Tracks one running event of an executor, and enforces its soft time limit."""
 
 import threading
+import time
 from collections.abc import Callable
 
 from postroom.base.signals import EventCancelled, ShuttingDown, TimeLimitReached
-from postroom.base.system.interruption import raise_in_thread
+from postroom.base.system.interruption import announcing, raise_in_thread
 from postroom.core.runtime import statements
 
 from . import stack
 from .failure import Recalled
 from .protocol import CANCELLED, SHUTDOWN, Scoreboard
+from .waker import Waker, start_waker
 
 
 class Slot:
     """Holds one running event at a time. The consumer measures its time on the scoreboard and sends a signal,
     whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled and ShuttingDown are raised in the
-    same way. All cancel the event's database statements.
+    same way. All cancel the event's database statements, and have a ``Waker`` end its blocking call and its children.
 
     Call ``begin`` in the event's context, ``arm`` before the worker runs, ``disarm`` right after it, and ``vacate``
     when the outcome is reported. Until then the consumer sees the event in its slot, and kills the executor at the
@@ -38,10 +40,14 @@ class Slot:
         self._thread = threading.get_ident()
         self.statements = statements.StatementScope()
         self._unheeded: tuple[float, float] | None = None
+        self._native_id = threading.get_native_id()
+        self._idle_since = time.monotonic()
+        self._waker: Waker | None = None
 
     def claim(self) -> None:
         """Tells the consumer that the calling thread runs this slot's events, so that it can measure them."""
-        self._scoreboard.set_thread(self._slot, threading.get_native_id())
+        self._native_id = threading.get_native_id()
+        self._scoreboard.set_thread(self._slot, self._native_id)
 
     def begin(self) -> None:
         """Creates the statement scope of the next event or batch in the current context, so that an interruption can
@@ -67,16 +73,27 @@ class Slot:
     ) -> None:
         """Starts the time limit again, with ``limit`` seconds instead of the usual ones. At the limit, ``error`` is
         raised in the worker unless it is None, and ``margin`` seconds later the executor is killed."""
-        self._fired, self._error = None, error
-        self._scoreboard.restart(self._slot, limit, margin)
+        with self._lock:
+            self._fired, self._error = None, error
+            self._scoreboard.restart(self._slot, limit, margin)
+            waker = None
+            if self._cancelled is None:
+                waker, self._waker = self._waker, None
+        if waker is not None:
+            waker.resume()
 
     def disarm(self) -> BaseException | None:
-        """Stops ``enforce`` from raising in the worker. Returns the exception that it has raised, if any."""
+        """Stops ``enforce`` from raising in the worker. Returns the exception that it has raised, if any, after it
+        has ended the event's children."""
         with self._lock:
             self._armed = False
         if self._fired is not None and self._thread != threading.main_thread().ident:
             # The exception may still be on its way to this thread: cancel it.
             raise_in_thread(self._thread, None)
+        if self._waker is not None:
+            self._waker.finish()
+            self._waker = None
+        self._idle_since = time.monotonic()
         return self._fired
 
     def interruption(self) -> BaseException | None:
@@ -94,7 +111,8 @@ class Slot:
 
     def enforce(self) -> None:
         """Raises TimeLimitReached in the worker if it is over its limit, or EventCancelled if its event is cancelled.
-        Called on the main thread, by the signal's handler, and for an async worker also by its loop."""
+        For a synchronous worker on the main thread, only the signal's handler may call it. For other workers any
+        thread may, and it does not block."""
         with self._lock:
             if (due := self._due()) is None:
                 return
@@ -109,13 +127,15 @@ class Slot:
             self.interrupt()
 
     def unblock(self) -> None:
-        """Cancels the database statements of a worker on the main thread, if the same interruption was already
-        pending at the previous call. A driver that waits in C, as sqlite3 and psycopg2 do, keeps the signal's handler
-        from running."""
+        """Wakes a worker on the main thread that waits in C, which keeps the signal's handler from running.
+        ``os.system``, sqlite3 and psycopg2 do that. Its database statements are cancelled if the same interruption
+        was already pending at the previous call."""
         if self._thread != threading.main_thread().ident:
             return
         with self._lock:
             earlier, self._unheeded = self._unheeded, self._due()
+            if self._unheeded is not None:
+                self._wake()
             if earlier is not None and earlier == self._unheeded:
                 self.statements.cancel()
 
@@ -134,9 +154,21 @@ class Slot:
 
     def _interrupt_thread(self) -> None:
         assert self._fired is not None
+        waker = self._wake()
         if self._thread == threading.main_thread().ident:
+            if waker is not None:
+                waker.on_raise()
             self.statements.cancel_and_wait()
             raise self._fired
         # In this order, so that the worker gets our exception instead of the database's.
-        raise_in_thread(self._thread, type(self._fired))
+        raise_in_thread(self._thread, type(self._fired) if waker is None else announcing(self._fired, waker.on_raise))
         self.statements.cancel()
+
+    def _wake(self) -> Waker | None:
+        """Tells the event's waker that an exception is on its way, and returns it. Returns None on a system that
+        does not show what a thread waits for."""
+        if self._waker is not None:
+            self._waker.expect()
+        else:
+            self._waker = start_waker(self._thread, self._native_id, self._idle_since, self.statements)
+        return self._waker

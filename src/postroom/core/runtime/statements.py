@@ -92,6 +92,10 @@ class StatementScope:
         for call in self.calls.copy():
             call.abandon()
 
+    def has_cancelled(self) -> bool:
+        """Returns whether ``cancel`` has found a statement on a connection that is still in use."""
+        return any(watch._has_cancelled for watch in self._watches_in_use())
+
     def cancel_and_wait(self) -> None:
         """Cancels the running statements, and waits up to ``MAX_DELAY`` until this thread's connections are usable
         again. It is for a signal's handler that is about to raise in the worker: the exception may close a

@@ -3,6 +3,7 @@
 import os
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
@@ -10,7 +11,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
-from postroom.base.system.interruption import raise_in_thread
+from postroom.base.system.interruption import announcing, raise_in_thread
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
@@ -19,6 +20,8 @@ from postroom.extend import Attempt, StatementScope, current, current_attempt, r
 if TYPE_CHECKING:
     import asyncio
     from concurrent.futures import ThreadPoolExecutor
+
+    from postroom.extend import Waker
 
 T = TypeVar("T")
 
@@ -124,7 +127,10 @@ class _PlainStep(Generic[T]):
         self._act = act
         self._lock = new_lock()
         self._thread: int | None = None
+        self._native_id = 0
+        self._created = time.monotonic()
         self._is_stopped = False
+        self._waker: Waker | None = None
 
     def run(self) -> T:
         try:
@@ -132,7 +138,7 @@ class _PlainStep(Generic[T]):
                 with self._lock:
                     if self._is_stopped:
                         raise PostroomError(_CANCELLED)
-                    self._thread = threading.get_ident()
+                    self._thread, self._native_id = threading.get_ident(), threading.get_native_id()
                 return self._act()
             finally:
                 self._leave()
@@ -143,20 +149,25 @@ class _PlainStep(Generic[T]):
         with self._lock:
             if self._is_stopped and self._thread is not None:
                 raise_in_thread(self._thread, None)
+                if self._waker is not None:
+                    self._waker.finish()
             self._thread = None
 
     async def stop(self) -> None:
         """Interrupts the step as a time limit does, and waits for its end, so that neither its retry nor the
-        compensation overtakes it. If it is stuck in a blocking call, the consumer kills it at the hard limit."""
+        compensation overtakes it. If it cannot be woken from a blocking call, it is killed at the hard limit."""
         import asyncio
 
-        reason = current_attempt().interruption()
+        from postroom.extend import start_waker  # a web process does not need it
+
+        reason = current_attempt().interruption() or TimeLimitReached()
+        statements = StatementScope.current() or StatementScope()
         with self._lock:
             self._is_stopped = True
             if self._thread is not None:
-                raise_in_thread(self._thread, TimeLimitReached if reason is None else type(reason))
-        if (statements := StatementScope.current()) is not None:
-            statements.cancel()
+                waker = self._waker = start_waker(self._thread, self._native_id, self._created, statements)
+                raise_in_thread(self._thread, type(reason) if waker is None else announcing(reason, waker.on_raise))
+        statements.cancel()
         while self._thread is not None:
             with suppress(asyncio.CancelledError):  # The consumer's own time limit follows that of the step.
                 await asyncio.sleep(POLL_INTERVAL)

@@ -1,0 +1,108 @@
+"""Finds and ends the processes that a thread has started. Without Linux's ``/proc``, it finds none."""
+
+import os
+import signal
+import time
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from .threads import sleep
+
+POLL_INTERVAL: Final = 0.01
+
+_STATE, _GROUP, _STARTED = 0, 2, 19  # the fields of /proc/PID/stat after the name
+
+
+class Process(NamedTuple):
+    """A process. ``started`` is in clock ticks, and tells it from a later process with the same id."""
+
+    pid: int
+    started: int
+
+    def is_running(self) -> bool:
+        fields = _stat(self.pid)
+        return bool(fields) and int(fields[_STARTED]) == self.started and fields[_STATE] != b"Z"
+
+    def is_in_our_group(self) -> bool:
+        fields = _stat(self.pid)
+        return bool(fields) and int(fields[_GROUP]) == os.getpgrp()
+
+    def open_files(self) -> set[str]:
+        """Returns the targets of its descriptors, such as ``pipe:[4711]``."""
+        folder = f"/proc/{self.pid}/fd"
+        files = set()
+        for name in _listed(folder):
+            with suppress(OSError):
+                files.add(os.readlink(f"{folder}/{name}"))  # noqa: PTH115
+        return files
+
+
+def is_visible() -> bool:
+    """Returns whether the system shows the threads of this process."""
+    return bool(_listed("/proc/self/task"))
+
+
+def tick_at(moment: float) -> int:
+    """Converts a monotonic time to the clock of ``Process.started``."""
+    since_boot = moment - time.monotonic() + time.clock_gettime(time.CLOCK_BOOTTIME)
+    return int(since_boot * os.sysconf("SC_CLK_TCK"))
+
+
+def children_of_thread(thread: int) -> list[Process]:
+    """Returns the children of the thread with this native id, including those that have yet to be waited for."""
+    return _children(f"/proc/self/task/{thread}")
+
+
+def with_descendants(processes: Iterable[Process]) -> set[Process]:
+    """Returns those of the processes that are running, and all running processes below them."""
+    found: set[Process] = set()
+    waiting = list(processes)
+    while waiting:
+        process = waiting.pop()
+        if process not in found and process.is_running():
+            found.add(process)
+            tasks = f"/proc/{process.pid}/task"
+            waiting += [child for task in _listed(tasks) for child in _children(f"{tasks}/{task}")]
+    return found
+
+
+def terminate(processes: Collection[Process], grace: float) -> None:
+    """Sends SIGTERM to the processes and their descendants, and SIGKILL to those that are left after ``grace``
+    seconds. It does not reap them, so that whoever waits for them gets their status."""
+    deadline = time.monotonic() + grace
+    left = with_descendants(processes)
+    _send(signal.SIGTERM, left)
+    while (left := with_descendants(left)) and time.monotonic() < deadline:
+        sleep(POLL_INTERVAL)
+    _send(signal.SIGKILL, left)
+
+
+def _send(number: int, processes: Iterable[Process]) -> None:
+    for process in sorted(processes, key=lambda each: (each.started, each.pid)):  # a parent could restart its child
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(process.pid, number)
+
+
+def _children(task: str) -> list[Process]:
+    pids = map(int, _read(f"{task}/children").split())
+    return [Process(pid, int(fields[_STARTED])) for pid in pids if (fields := _stat(pid))]
+
+
+def _stat(pid: int) -> list[bytes]:
+    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123
+            return file.read()
+    except OSError:
+        return b""
+
+
+def _listed(folder: str) -> list[str]:
+    try:
+        return os.listdir(folder)  # noqa: PTH208
+    except OSError:
+        return []

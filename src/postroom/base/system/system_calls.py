@@ -1,0 +1,70 @@
+"""Finds out what a thread of this process waits for in the kernel.
+
+See https://man7.org/linux/man-pages/man5/proc_pid_syscall.5.html.
+"""
+
+import os
+import struct
+import sys
+from enum import Enum, auto
+from functools import cache
+from typing import Final, NamedTuple
+
+MAX_POLLED: Final = 8
+"""A thread that polls more descriptors is an event loop, which does not wait for any one of them."""
+
+_POLLED: Final = struct.Struct("ihh")  # struct pollfd
+
+
+class Wait(NamedTuple):
+    """The file descriptors and the child processes for which a thread waits."""
+
+    descriptors: tuple[int, ...] = ()
+    processes: tuple[int, ...] = ()
+
+
+class _Kind(Enum):
+    TRANSFER = auto()  # read, write, readv, writev, connect, sendto, recvfrom, sendmsg, recvmsg and sendfile
+    POLL = auto()  # poll and ppoll
+    WAIT = auto()  # wait4
+
+
+_NUMBERS: Final = {
+    "x86_64": {_Kind.TRANSFER: (0, 1, 19, 20, 42, 44, 45, 46, 47, 40), _Kind.POLL: (7, 271), _Kind.WAIT: (61,)},
+    "aarch64": {_Kind.TRANSFER: (63, 64, 65, 66, 203, 206, 207, 211, 212, 71), _Kind.POLL: (73,), _Kind.WAIT: (260,)},
+}
+
+
+def wait_of(thread: int) -> Wait:
+    """Returns what the thread with this native id waits for. That is nothing if it runs, sleeps or waits for a lock,
+    and on systems other than 64-bit Linux on x86 or ARM."""
+    try:
+        with open(f"/proc/self/task/{thread}/syscall", "rb") as file:  # noqa: PTH123
+            fields = file.read().split()
+        kind = _kinds().get(fields[0])
+        if kind is None:
+            return Wait()
+        if kind is _Kind.POLL:
+            return Wait(descriptors=_polled(int(fields[1], 16), int(fields[2], 16)))
+    except OSError:
+        return Wait()
+    argument = int(fields[1], 16) & 0xFFFF_FFFF  # it is a C int
+    return Wait(processes=(argument,)) if kind is _Kind.WAIT else Wait(descriptors=(argument,))
+
+
+@cache
+def _kinds() -> dict[bytes, _Kind]:
+    numbers = _NUMBERS.get(os.uname().machine, {}) if sys.maxsize > 2**32 else {}
+    return {b"%d" % number: kind for kind, each in numbers.items() for number in each}
+
+
+def _polled(address: int, count: int) -> tuple[int, ...]:
+    """Returns the descriptors in the array that was passed to ``poll``. It is read through the kernel, which is safe
+    even if the call has returned and the array is freed."""
+    if count > MAX_POLLED:
+        return ()
+    with open("/proc/self/mem", "rb", buffering=0) as memory:  # noqa: PTH123
+        array = os.pread(memory.fileno(), count * _POLLED.size, address)
+    if len(array) < count * _POLLED.size:
+        return ()
+    return tuple(descriptor for descriptor, _, _ in _POLLED.iter_unpack(array))

@@ -1,0 +1,93 @@
+"""A job that is blocked in a socket or waits for a child is interrupted on any thread, and its children end."""
+
+import sys
+
+import pytest
+
+from tests.apps.blocked import CHILDREN, SOCKETS
+from tests.core.consumer.stage import Stage, alive
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a thread waits for")
+
+APP = "tests.apps.blocked"
+WITH_CHILDREN = [*CHILDREN, "stubborn-run", "stubborn-system"]
+
+
+def family(stage: Stage, how: str) -> list[int]:
+    file = stage.folder / f"pids-{how}"
+    return [int(pid) for pid in file.read_text().split()] if file.exists() else []
+
+
+def assert_interrupted(stage: Stage, ways: list[str], error: str) -> None:
+    stage.until(lambda: set(stage.ns("seen")) == set(ways))
+    assert {effect["n"]: effect["error"] for effect in stage.effects("seen")} == dict.fromkeys(ways, error)
+    assert set(stage.ns("cleaned")) == set(ways)
+    for how in set(ways) - set(SOCKETS):
+        assert len(family(stage, how)) == 2
+        stage.until(lambda: not any(map(alive, family(stage, how))))  # noqa: B023
+
+
+@pytest.mark.medium
+def test_a_shutdown_interrupts_blocked_jobs(stage: Stage) -> None:
+    ways = ["http.client", "send", "run"]
+    stage.publish("blocked", *ways)
+    consumer = stage.consumer("--queue", "blocked", "--grace", "0.3", app=APP)
+    stage.until(lambda: len(stage.ns("begin")) == len(ways) and family(stage, "run"))
+    assert stage.stop(consumer) == 0
+    assert_interrupted(stage, ways, "ShuttingDown")
+
+
+@pytest.mark.slow
+def test_a_shutdown_interrupts_os_system_on_the_main_thread(stage: Stage) -> None:
+    stage.publish("blocked_alone", "stubborn-system", headers={"postroom-timeout": 600.0})
+    consumer = stage.consumer("--queue", "blocked_alone", "--grace", "0.1", app=APP)
+    stage.until(lambda: family(stage, "stubborn-system"))
+    assert stage.stop(consumer) == 0
+    assert_interrupted(stage, ["stubborn-system"], "ShuttingDown")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("queue", "ways"),
+    [("blocked_briefly", list(SOCKETS)), ("blocked_briefly", WITH_CHILDREN), ("blocked_alone", WITH_CHILDREN)],
+    ids=["sockets", "children", "children of the main thread"],
+)
+def test_a_timeout_interrupts_blocked_jobs(stage: Stage, queue: str, ways: list[str]) -> None:
+    stage.publish(queue, *ways)
+    consumer = stage.consumer("--queue", queue, app=APP)
+    assert_interrupted(stage, ways, "TimeLimitReached")
+    assert len({effect["pid"] for effect in stage.effects("seen")}) == 1
+    assert stage.stop(consumer) == 0
+
+
+@pytest.mark.slow
+def test_a_cancellation_interrupts_only_its_own_job(stage: Stage) -> None:
+    cancelled, *_ = stage.publish("blocked", "run", "system", "recv")
+    consumer = stage.consumer("--queue", "blocked", "--grace", "0", app=APP)
+    stage.until(lambda: len(stage.ns("begin")) == 3 and family(stage, "run") and family(stage, "system"))
+    assert stage.fork("-m", "postroom", "stop", "blocked", cancelled, "--app", APP).wait() == 0
+    assert_interrupted(stage, ["run"], "EventCancelled")
+    assert all(map(alive, family(stage, "system")))
+    assert stage.stop(consumer) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--threads", "2", "--processes", "1")], ids=["main thread", "thread"])
+def test_what_the_interrupted_call_does_not_use_is_left_alone(stage: Stage, flags: tuple[str, ...]) -> None:
+    consumer = stage.consumer("--queue", "careful", *flags, app=APP)
+    for step, effect in (("leave", "left"), ("clean", "cleaned"), ("resume", "resumed")):
+        stage.publish("careful", step)
+        stage.until(lambda: stage.effects(effect))  # noqa: B023
+    for effect in ("cleaned", "resumed"):
+        assert (stage.effects(effect)[0]["answer"], stage.effects(effect)[0]["status"]) == ("answer", 0)
+    assert alive(stage.effects("left")[0]["pid_of_child"])
+    stage.stop(consumer)
+
+
+@pytest.mark.slow
+def test_a_timeout_interrupts_a_blocked_step_of_an_async_flow(stage: Stage) -> None:
+    code = f"from {APP} import blocked_flow as flow; flow.enqueue('recv'); flow.enqueue('system')"
+    assert stage.fork("-c", code).wait() == 0, stage.log()
+    consumer = stage.consumer("--queue", "blocked_flow", app=APP)
+    assert_interrupted(stage, ["recv", "system"], "TimeLimitReached")
+    assert stage.stop(consumer) == 0
