@@ -189,16 +189,19 @@ class Connection:
             if self.usable and self._connection.info.transaction_status != TransactionStatus.IDLE:
                 self._connection.rollback()
 
-    def notify(self, payload: str) -> None:
-        """Wakes consumers with a NOTIFY. It has its own transaction, because it takes a lock that all commits share.
-        ``payload`` is one of:
+    def notify(self, *payloads: str) -> None:
+        """Wakes consumers with a NOTIFY for each payload. These have a transaction of their own, because they take
+        a lock that all commits share. A payload is one of:
 
         - the result of ``lanes.notification``, or a queue's name, which wakes all consumers of the queue
         - ``QUEUE#lines``, which makes the queue's consumers look at its lines
         - ``due SECONDS``, which makes all consumers check for delayed events then
         - an empty string, which makes all consumers poll for changes"""
         with suppress(psycopg.Error):  # consumers also poll
-            self.execute("SELECT pg_notify($1, $2)", (self.server.schema, payload))
+            if len(payloads) == 1:
+                self.execute("SELECT pg_notify($1, $2)", (self.server.schema, *payloads))
+            else:
+                self.execute("SELECT pg_notify($1, unnest($2::text[]))", (self.server.schema, list(payloads)))
 
     def notifications(self) -> list[str]:
         """Returns the payloads of the notifications that have arrived, without blocking."""

@@ -221,8 +221,7 @@ class PostgreSQLThread(SessionThread):
         if self._connection is not None and now >= self._pass_on_at:
             self._pass_on_at = now + PASS_ON_INTERVAL
             self._set_deadline(self._connection)
-            for lane in lanes:
-                self._connection.notify(lane)
+            self._connection.notify(*lanes)
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
         why = explain(error, self._server)

@@ -11,6 +11,7 @@ Later events of its key wait too, and a consumer takes no more events of a queue
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 import psycopg
@@ -39,7 +40,10 @@ log = logging.getLogger("postroom.postgresql")
 MAX_POSTPONED: Final = 1000
 """The number of postponed settlements at which a session stops claiming events of their queue. It limits how many
 finished events run again if the consumer stops."""
+MAX_QUEUES: Final = 16
+"""The most queues from which one turn claims. A longer turn would delay the events that arrive meanwhile."""
 
+_turn_numbers = itertools.count(1)
 _claim_numbers = itertools.count(1)
 
 REPLY: Final = """
@@ -86,6 +90,8 @@ class Subscription(TableSubscription, kw_only=True):
     rank: int = 0
     """This session's index among the queue's subscribers, of which there are ``sessions``."""
     sessions: int = 1
+    last_turn: int = 0
+    """The number of the latest turn that has claimed from this queue."""
     keys_held_back: bool = False
     """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
     postponed: "dict[int, Change | None]" = field(default_factory=dict)
@@ -252,10 +258,13 @@ class Turn:
             known.paused = False  # if it is paused, the session's thread will find that and report it
             self._change(DECLARE, ([queue],))
             self._change(SUBSCRIBE, (self._session, [known.name]), "")
-        if known.prefetch == 0 or keys is None:
+        is_repeated = (known.prefetch, known.beyond) == (prefetch, beyond)
+        if known.prefetch == 0 or (keys is None and is_repeated):
             self.subscribed = True
             for lane in known.lanes.values():
                 lane.empty = False
+        elif keys is None:  # its events may have been announced to another session
+            known.lanes[queue].empty = False
         known.prefetch, known.beyond = prefetch, beyond
         return True
 
@@ -334,7 +343,7 @@ class Turn:
         """Claims from each lane in a transaction of its own, and fetches all events in one more. Returns the function
         that reads the results."""
         asked = []
-        for subscription in self._subscriptions.values():
+        for subscription in _next_in_turn(self._subscriptions.values()):
             for lane, limit in _shares(subscription):
                 claim = Claim(new_claim_id(self._session), lane.name, 0)
                 trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
@@ -525,6 +534,21 @@ class Turn:
 
 def new_claim_id(session: int) -> int:
     return session << 32 | next(_claim_numbers) & 0xFFFFFFFF
+
+
+def _next_in_turn(subscriptions: Iterable[Subscription]) -> list[Subscription]:
+    """Returns up to ``MAX_QUEUES`` subscriptions that want events, those first that have waited longest. Half of the
+    places are kept for queues that have urgent events or no backlog."""
+    wanting = [subscription for subscription in subscriptions if subscription.wanted()]
+    if len(wanting) > MAX_QUEUES:
+        wanting.sort(key=attrgetter("last_turn"))
+        pressing = [each for each in wanting if any(lane.urgent or lane.drained for lane in each.wanted())]
+        by_queue = {each.queue: each for each in [*pressing[: MAX_QUEUES // 2], *wanting]}
+        wanting = list(by_queue.values())[:MAX_QUEUES]
+    number = next(_turn_numbers)
+    for subscription in wanting:
+        subscription.last_turn = number
+    return wanting
 
 
 def _shares(subscription: Subscription) -> Iterable[tuple[Lane, int]]:
