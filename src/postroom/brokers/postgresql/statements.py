@@ -198,7 +198,8 @@ STATEMENTS: Final = Statements(
     queues=_QUEUES,
     figures=_FIGURES,
     consumers=f"""
-SELECT count(*) FROM postroom.subscriptions WHERE queue IN ($1, $1 || '{LINES}') AND session IN ({LIVE})
+SELECT name, count(*) FROM unnest($1::text[]) name, postroom.subscriptions
+WHERE queue IN (name, name || '{LINES}') AND session IN ({LIVE}) GROUP BY name
 """,  # noqa: S608
     delayed=f"SELECT {_count_delayed(_NOT_DUE)}",
     # The events of a lane wait while another session keeps this one out of it.

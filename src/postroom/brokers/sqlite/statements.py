@@ -74,7 +74,8 @@ FROM wanted JOIN subscriptions ON queue = wanted.id WHERE hold NOT IN {_DEAD_SES
 UNION ALL SELECT name, 'paused', paused, NULL FROM wanted
 """,  # noqa: S608
     consumers=f"""
-SELECT count(*) FROM queues JOIN subscriptions ON queue = queues.id WHERE name = ?1 AND hold NOT IN {_DEAD_SESSIONS}
+SELECT name, count(*) FROM queues JOIN subscriptions ON queue = queues.id
+WHERE name IN (SELECT value FROM json_each(?1)) AND hold NOT IN {_DEAD_SESSIONS} GROUP BY name
 """,  # noqa: S608
     delayed=f"SELECT count(*) FROM events WHERE state = {DELAYED} AND due > {_NOW}",  # noqa: S608
     waits=f"""

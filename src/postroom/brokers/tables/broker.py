@@ -171,9 +171,10 @@ class TableBroker(Broker):
     def delayed(self, age: float = 0.0) -> int:
         return int(self._rows(self.statements.delayed)[0][0])
 
-    def count_consumers(self, queue: str) -> int:
-        """Returns ``figures(queue).consumers`` without the cost of counting the events."""
-        return int(self._rows(self.statements.consumers, queue)[0][0])
+    def count_consumers(self, queues: list[str]) -> dict[str, int]:
+        """Returns ``figures(queue).consumers`` for those of the queues that have any, without the cost of counting
+        the events."""
+        return dict(self._rows(self.statements.consumers, queues))
 
     def waits(self, queue: str, lanes: list[str]) -> bool:
         """Returns whether an event is ready or due in these lanes, and the queue is not paused."""

@@ -56,6 +56,8 @@ class TableSession(Session):
         self._generation = 0  # incremented whenever the held deliveries are lost
         self._exclusive_until = 0.0
         self._closed = False
+        self._uncounted: list[str] = []  # the queues whose consumers the next query counts
+        self._counting: asyncio.Task[dict[str, int]] | None = None
 
     async def open(self) -> None:
         await asyncio.shield(self._thread.start())
@@ -141,8 +143,20 @@ class TableSession(Session):
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
 
     async def shared(self, queue: str) -> bool:
+        """One query answers all questions of the same iteration of the loop, because a busy worker asks about many
+        queues at a time."""
         own = int(queue in self._prefetch)
-        return await self._loop.run_in_executor(None, self._broker.count_consumers, queue) > own
+        self._uncounted.append(queue)
+        if self._counting is None:
+            self._counting = self._loop.create_task(self._count_consumers())
+        consumers = await asyncio.shield(self._counting)
+        return consumers.get(queue, 0) > own
+
+    async def _count_consumers(self) -> dict[str, int]:
+        queues = sorted(set(self._uncounted))
+        self._uncounted.clear()
+        self._counting = None
+        return await self._loop.run_in_executor(None, self._broker.count_consumers, queues)
 
     def resubscribe(self, queue: str) -> None:
         """Repeats the subscription, which makes the thread check the queue again."""
