@@ -129,9 +129,11 @@ class DjangoDatabase:
 def _note_connection(connection: Any, **kwargs: Any) -> None:
     """Tells ``postroom worker`` that the event uses the database, even if the project is not its application. On
     SQLite, that depends on the event's statements."""
+    scope = StatementScope.current()
+    if scope is None:
+        return
     if connection.vendor != "sqlite":
-        if (scope := StatementScope.current()) is not None:
-            scope.note_database_use()
+        scope.note_database_use()
     elif _note_sqlite_lock not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _note_sqlite_lock)
 
