@@ -139,7 +139,7 @@ def _environment(database: Database, entrance: Postgres, partners: Partners) -> 
 def _start_site(here: Scene, environment: dict[str, str]) -> int:
     """Returns the site's port, once it answers."""
     (port,) = free_ports(1)
-    here.start("-m", "django", "runserver", "--noreload", f"127.0.0.1:{port}", log="site", **environment)
+    here.start("-m", f"{APP}.server", str(port), log="site", **environment)
     eventually(lambda: answers(f"http://127.0.0.1:{port}/account"), here.log, STARTING)
     return port
 

@@ -1,4 +1,4 @@
-"""A job for each kind, and the urgent one. None has an option that concerns its size or its priority."""
+"""A job for each kind, and the urgent one. None has an option that concerns its size."""
 
 import os
 import subprocess
@@ -18,8 +18,7 @@ from .kinds import KINDS, Kind
 from .models import Customer, Note
 
 WAITS = (0.02, 0.05, 0.1, 0.3, 1.0)
-TURNS = 1_000_000
-"""So many turns of a loop take about 50 ms."""
+CPU_SECONDS = 0.05
 
 
 @job(max_attempts=1)
@@ -62,7 +61,9 @@ def _wait(number: int) -> None:
 
 
 def _compute(number: int) -> None:
-    sum(turn * turn for turn in range(TURNS))
+    until = time.thread_time() + CPU_SECONDS
+    while time.thread_time() < until:
+        sum(range(2000))
 
 
 def _wait_for_child(number: int) -> None:
@@ -70,7 +71,8 @@ def _wait_for_child(number: int) -> None:
 
 
 def _compute_in_child(number: int) -> None:
-    subprocess.run([sys.executable, "-S", "-c", f"sum(turn * turn for turn in range({TURNS}))"], check=True)
+    program = f"import time\nwhile time.process_time() < {CPU_SECONDS}: sum(range(2000))"
+    subprocess.run([sys.executable, "-S", "-c", program], check=True)
 
 
 def _hold_transaction(number: int) -> None:

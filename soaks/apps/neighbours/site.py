@@ -22,7 +22,7 @@ def account(request: HttpRequest) -> HttpResponse:
 def forgot_password(request: HttpRequest) -> HttpResponse:
     response = account(request)
     asked = time.monotonic()
-    reset_password.enqueue(asked)
+    reset_password.with_options(urgent=True).enqueue(asked)
     record(str(asked), "urgent-asked")
     return response
 
