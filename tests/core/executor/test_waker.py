@@ -4,12 +4,27 @@ import sys
 
 import pytest
 
-from tests.apps.blocked import CHILDREN, SOCKETS
 from tests.core.consumer.stage import Stage, alive
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a thread waits for")
 
 APP = "tests.apps.blocked"
+# The keys of the application's tables. To import it here would declare its queues for all other tests.
+SOCKETS = [
+    *("recv", "recv-timeout", "send", "send-timeout", "connect", "connect-timeout"),
+    *("tls-handshake", "tls-recv", "tls-send", "http.client", "requests", "httpx", "smtplib"),
+]
+CHILDREN = [
+    "run",
+    "run-timeout",
+    "run-session",
+    "communicate",
+    "system",
+    "read",
+    "write",
+    "multiprocessing",
+    "beside",
+]
 WITH_CHILDREN = [*CHILDREN, "stubborn-run", "stubborn-system"]
 
 
