@@ -35,6 +35,12 @@ class Bottleneck(StrEnum):
     SQLITE = "sqlite"
     CONNECTION_POOL = "connection pool"
     FAILURES = "failures"
+    SLOWER = "slower"
+    """More jobs at a time have made each of them slower."""
+    THREADS = "threads"
+    PROCESSES = "processes"
+    UNPROVEN = "unproven"
+    """Too few of its jobs have ended to know how much memory they need."""
 
 
 class Running(Struct, frozen=True):

@@ -1,0 +1,77 @@
+"""The rule for a queue's concurrency. ``tests/core/consumer/sizing`` has it in a consumer."""
+
+import pytest
+
+from postroom.base.policy.concurrency import ConcurrencyLimit
+from postroom.base.policy.report import Bottleneck
+
+
+class Backlog:
+    """Fills all slots at once, and waits for these jobs to end before it fills them again."""
+
+    def __init__(self):
+        self.rule = ConcurrencyLimit()
+        self.now = 0.0
+
+    def run(self, waves, seconds, successes=lambda jobs: jobs):
+        """Returns the limit of each wave. ``seconds`` and ``successes`` depend on the number of its jobs."""
+        limits = []
+        for _ in range(waves):
+            jobs = self.rule.limit
+            limits.append(jobs)
+            self.now += seconds(jobs) + 0.001
+            for job in range(jobs):
+                self.rule.filled()
+                self.rule.ended(self.now, seconds(jobs), 1, succeeded=job < successes(jobs))
+            self.rule.tick(self.now, self.now, jobs)
+        return limits
+
+
+def test_the_limit_doubles_while_jobs_are_as_quick_as_before():
+    assert Backlog().run(7, lambda jobs: 1) == [8, 16, 32, 64, 128, 256, 256]
+
+
+def test_the_limit_stays_while_the_queue_does_not_use_it():
+    rule = ConcurrencyLimit()
+    for second in range(1000):
+        rule.ended(second, 0.5, 1, succeeded=True)
+    assert rule.limit == 8
+
+
+@pytest.mark.parametrize("capacity", [4, 20, 50])
+def test_the_limit_settles_near_the_capacity_of_a_service(capacity):
+    backlog = Backlog()
+    limits = backlog.run(60, lambda jobs: max(1, jobs / capacity))
+    assert all(0.9 * max(8, capacity) <= limit <= 2 * max(8, capacity) for limit in limits[10:])
+    assert backlog.rule.bottleneck is Bottleneck.SLOWER
+
+
+def test_a_queue_that_was_slowed_tries_again_every_five_minutes():
+    backlog = Backlog()
+    assert backlog.run(20, lambda jobs: min(jobs / 8, 1.5))[-1] < 16
+    backlog.rule.tick(backlog.now, 300, 16)
+    backlog.now = 300
+    assert backlog.run(6, lambda jobs: 1.5)[-1] == 256
+
+
+@pytest.mark.parametrize(
+    ("successes", "most"), [(lambda jobs: jobs * 3 // 4, 256), (lambda jobs: 2, 8), (lambda jobs: 0, 8)]
+)
+def test_failures_hold_a_queue_back_only_if_most_jobs_fail(successes, most):
+    assert max(Backlog().run(20, lambda jobs: 1, successes)) == most
+
+
+def test_a_failure_keeps_its_slot_only_among_successes():
+    rule = ConcurrencyLimit()
+    rule.ended(0, 0.1, 1, succeeded=False)
+    assert rule.slots(0) == 8
+    rule.ended(1, 0.1, 1, succeeded=True)
+    rule.ended(1, 0.1, 1, succeeded=False)
+    assert [rule.slots(1.8), rule.slots(2)] == [7, 8]
+
+
+def test_until_a_job_has_ended_a_full_queue_gets_a_slot_each_second():
+    rule = ConcurrencyLimit()
+    for tenth in range(52):
+        rule.tick(tenth / 10, tenth / 10, rule.limit)
+    assert rule.limit == 13
