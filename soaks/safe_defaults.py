@@ -12,10 +12,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
-from soaks.apps import small_machine
+from testbed import processes
 from testbed.database import Database
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, database_of, scene
@@ -24,6 +24,7 @@ APP = "soaks.apps.scarce"
 ROWS = {"pool": 200, "sqlite": 400, "memory": 30}
 """The number of jobs in each row."""
 TIMEOUT = 120.0
+MEMORY = 1_000_000_000
 
 
 def run(short: bool = False, row: str | None = None) -> Result:
@@ -47,8 +48,8 @@ def _play(result: Result, row: str, jobs: int) -> None:
         subprocess.run(
             [sys.executable, "-m", APP, str(jobs)], cwd=ROOT, env=here.environment(**environment), check=True
         )
-        program = small_machine.__name__ if row == "memory" else "postroom"
-        worker = here.start("-m", program, "worker", "--app", app, **environment)
+        flags = ["--memory", str(MEMORY)] if row == "memory" else []  # a real limit would need root
+        worker = here.start("-m", "postroom", "worker", "--app", app, *flags, **environment)
         request = partial(_read, database) if row == "sqlite" else None
         began = time.monotonic()
         dead, failed_requests, memory = _watch(here, jobs, request, worker.pid)
@@ -65,7 +66,7 @@ def _play(result: Result, row: str, jobs: int) -> None:
         if row == "pool":
             result.at_most("pool_longest_wait", max(map(float, here.effects("waits"))), 2.0)
         if row == "memory":
-            result.at_most("memory_peak_mb", memory / 1e6, small_machine.MEMORY / 1e6)
+            result.at_most("memory_peak_mb", memory / 1e6, MEMORY / 1e6)
 
 
 def _watch(here: Scene, jobs: int, request: Callable[[], None] | None, pid: int) -> tuple[int, int, int]:
@@ -76,13 +77,22 @@ def _watch(here: Scene, jobs: int, request: Callable[[], None] | None, pid: int)
     with closing(here.broker()) as broker:
         while len(here.effects()) + dead < jobs and time.monotonic() < deadline:
             time.sleep(0.1)
-            dead, memory = broker.figures("scarce").dead, max(memory, small_machine.used(pid))
+            dead, memory = broker.figures("scarce").dead, max(memory, _used_memory(pid))
             try:
                 if request is not None:
                     request()
             except sqlite3.OperationalError:
                 failed += 1
     return dead, failed, memory
+
+
+def _used_memory(pid: int) -> int:
+    """Returns the bytes that a process and its descendants use."""
+    megabytes = 0.0
+    for member in processes.tree(pid):
+        with suppress(OSError):  # it has ended
+            megabytes += processes.pss(member)
+    return int(megabytes * 2**20)
 
 
 def _read(database: Database) -> None:

@@ -334,11 +334,10 @@ def concurrency(round: Round) -> Findings:
 
 def threads(round: Round) -> Findings:
     """A shared pool runs no more synchronous workers at a time than it has threads. A worker that could not start
-    has left the pool for executors of its own."""
+    has left the pool for executors of its own, and so may one that is not thread-safe."""
     plan = round.plan
-    runs = _runs_of(
-        each for each in round.events if not (plan.is_async(each.workload) or plan.is_apart(each.workload))
-    )
+    sharing = [each for each in round.events if not (plan.is_apart(each.workload) or each.workload.runs_alone)]
+    runs = _runs_of(each for each in sharing if not plan.is_async(each.workload))
     for flow in round.flows:
         if flow.publish.queue == SYNC:  # its children may be async
             runs += [(flow, run) for step, its in flow.steps.items() if len(step.place) == 1 for run in its]
@@ -348,6 +347,19 @@ def threads(round: Round) -> Findings:
     runs = [(e, r) for e, r in runs if len(queues[r.pid]) > 1 or not reasons.for_a_failed_start(round, e, r)]
     for node, pool in round.plan.pools.items():
         yield from _beyond(round, node, runs, pool.processes * pool.threads, pool.threads)
+
+
+def thread_safety(round: Round) -> Findings:
+    """No other event runs in the process of one that is not thread-safe. A batch counts as one event."""
+    by_process: dict[tuple[str, int], Runs] = {}
+    for event, run in _runs_of(round.events):
+        by_process.setdefault((run.node, run.pid), []).append((event, run))
+    for (_, pid), runs in by_process.items():
+        for _, running in _more_than(1, runs):
+            events = [event for event, _ in running]
+            is_batch = all(event.workload is events[0].workload and event.workload.batch_size for event in events)
+            if not is_batch and any(event.workload.runs_alone for event in events):
+                yield f"process {pid} ran an event that is not thread-safe beside another", events
 
 
 def recycle(round: Round) -> Findings:
@@ -459,6 +471,7 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
     rate,
     concurrency,
     threads,
+    thread_safety,
     recycle,
     time_limit,
     early,

@@ -45,6 +45,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     recycle_memory: int | None = None
     timeout: float = 30.0
     dedicated: bool = False
+    thread_safe: bool = True
     batch_size: int | None = None  # its worker is a BatchWorker, which says which events are done
     batch_seconds: float = 0.1
     is_async: bool = False
@@ -107,12 +108,18 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
         }
 
     @property
+    def runs_alone(self) -> bool:
+        """Whether it is declared with ``thread_safe=False``, which a task or several threads exclude."""
+        return not self.thread_safe and not self.is_task and (self.concurrency or 1) == 1
+
+    @property
     def worker_options(self) -> dict[str, Any]:
         """The options of ``assign_queue``, which ``@job`` takes too, except those of batches."""
         options = {
             "timeout": self.timeout,
             "processes": self.processes,
             "dedicated": self.dedicated,
+            "thread_safe": not self.runs_alone,
             "recycle_events": self.recycle_events,
             "recycle_memory": self.recycle_memory,
             "retry_rules": {PlannedError: RetryRule(backoff=1.0)} if self.has_retry_rule else {},

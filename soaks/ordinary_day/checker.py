@@ -13,7 +13,7 @@ MAX_IDLE = 8
 """The seconds for which an event may wait while one consumer has room for it."""
 SURE_SLOTS = {"count": 8, "mail": 8, "fetch": 8, "export": 8, "report": 8}
 """What ``postroom worker`` must at least give to the jobs that only wait. Any other queue is sure of one slot."""
-WORKER_THREADS = 64
+WORKER_THREADS = 320
 LONG_QUEUES = ("report", "hang", "sweep")
 """In a shared pool, these leave one thread to the others."""
 

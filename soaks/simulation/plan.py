@@ -25,6 +25,8 @@ def draw(seed: int) -> Plan:
         for workload in plan.tasks:
             workload.recycle_events = recycle_events
             workload.rate_limit = chance.choice((None, None, None, 2, 10))
+    for workload in plan.workloads:
+        workload.thread_safe = Random(f"{seed} thread_safe {workload.queue}").random() >= 0.15
     plan.on_buried = Random(f"{seed} on_buried").choice((None, None, None, 0.5, 3.0, 60.0))
     plan.steps = faults.draw(plan)
     plan.pause = max(plan.pause, len(plan.steps) / 120)  # so that a long round does not have more events

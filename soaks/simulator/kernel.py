@@ -61,6 +61,7 @@ class Thread(greenlet):
         self.turn = 0  # the scheduler ignores entries of earlier turns
         self.has_ended = False
         self.computed = 0.0  # seconds of CPU time
+        self.waited_for_gil = 0.0
         self.joining = Waiters()
         self.gr_context = Context()
         self._act = act
@@ -115,6 +116,7 @@ class Thread(greenlet):
         while seconds > 0:
             turn = min(seconds, TIME_SLICE)
             self.process.busy_until = max(self.process.busy_until, self.kernel.now) + turn
+            self.waited_for_gil += self.process.busy_until - self.kernel.now - turn
             self.sleep(self.process.busy_until - self.kernel.now)
             self.computed += turn
             seconds -= turn

@@ -22,7 +22,7 @@ from types import ModuleType
 from typing import Any
 
 from postroom.base.system import child_processes, container, disks, interruption, process_tree, process_usage, threads
-from postroom.core.executor import executor, fork, freeing, report
+from postroom.core.executor import executor, fork, freeing, report, thread_safety
 
 from . import blocking, programs, sockets
 from .kernel import BOOT, Kernel, current, exit_process
@@ -38,6 +38,7 @@ def install(kernel: Kernel, seed: int) -> None:
         {
             time: {
                 "monotonic": lambda: kernel.now,
+                "thread_time": lambda: current().computed,
                 "time": lambda: EPOCH - BOOT + kernel.now,
                 "sleep": lambda seconds: current().sleep(seconds),
             },
@@ -83,14 +84,19 @@ def install(kernel: Kernel, seed: int) -> None:
             logging.Logger: {"callHandlers": _log},
             # Postroom's own functions that use the system by other means.
             child_processes: {"prctl": programs.prctl},
-            container: {"cores": lambda: kernel.cores, "available_memory": kernel.available_memory},
+            container: {
+                "cores": lambda: kernel.cores,
+                "available_memory": kernel.available_memory,
+                "max_threads": _nothing,
+            },
             process_usage: {
                 "resident": kernel.resident,
                 "peak_resident": kernel.resident,
-                "thread_demand": lambda _, ident: kernel.threads[ident].computed if ident else None,
-                "has_children": lambda *_: False,
+                "thread_times": lambda _, ident: _thread_times(kernel, ident),
             },
             process_tree: {"is_visible": lambda: False},  # so no real process or socket is touched
+            process_usage.ChildrenMeter: {"measure": lambda *_: (0.0, 0)},
+            thread_safety: {"add_audit_hook": _nothing},
             freeing: {"share_one_heap": _nothing},
             disks: {"of_this_process": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
@@ -116,6 +122,14 @@ def replace(replacements: dict[Any, dict[str, Any]]) -> None:
                 each: by_original[id(value)][1] for each, value in vars(module).items() if id(value) in by_original
             }
             vars(module).update(found)
+
+
+def _thread_times(kernel: Kernel, ident: int) -> process_usage.ThreadTimes | None:
+    if not ident:
+        return None
+    thread = kernel.threads[ident]
+    # A thread that waits for the GIL wakes up at each switch interval.
+    return process_usage.ThreadTimes(thread.computed, 0.0, int(thread.waited_for_gil / sys.getswitchinterval()))
 
 
 def _socket_module() -> ModuleType:

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import os
+import random
+import threading
 import time
 from collections.abc import Iterator
 
@@ -14,18 +16,21 @@ from .acts import note
 
 PARTNER_LIMIT = 5
 at_partner = []
+SERVICE_CAPACITY = 4
+service_free_at = [0.0] * SERVICE_CAPACITY
 
 
 @contextlib.contextmanager
 def noted() -> Iterator[None]:
     event = current_event()
-    note("begin", n=event.queue, attempt=event.attempt, node=os.environ[NODE])
+    where = {"process": os.getpid(), "is_main": threading.current_thread() is threading.main_thread()}
+    note("begin", n=event.queue, attempt=event.attempt, node=os.environ[NODE], **where)
     try:
         yield
     except BaseException as error:
-        note("end", n=event.queue, error=type(error).__name__)
+        note("end", n=event.queue, error=type(error).__name__, **where)
         raise
-    note("end", n=event.queue, error="")
+    note("end", n=event.queue, error="", **where)
 
 
 def wait(seconds: float) -> None:
@@ -56,17 +61,38 @@ async def awaits(seconds: float = 1.0) -> None:
 
 
 @job("computes")
-def computes() -> None:
+def computes(seconds: float = 0.2) -> None:
     with noted():
-        current().compute(0.2)
+        current().compute(seconds)
+
+
+@job("unsafe", thread_safe=False)
+def unsafe(seconds: float = 1.0) -> None:
+    wait(seconds)
 
 
 @job("large")
-def large() -> None:
+def large(size: int = 300_000_000, seconds: float = 1.0) -> None:
     process = current().process
-    process.memory += 300_000_000
-    wait(1)
-    process.memory -= 300_000_000
+    process.memory += size
+    wait(seconds)
+    process.memory -= size
+
+
+@job("crowds")
+def crowds() -> None:
+    """Calls a service that handles ``SERVICE_CAPACITY`` requests at a time, and queues the others."""
+    with noted():
+        service_free_at.sort()
+        service_free_at[0] = max(service_free_at[0], time.monotonic()) + 0.25
+        time.sleep(service_free_at[0] - time.monotonic())
+
+
+@job("unreliable", max_attempts=1)
+def unreliable() -> None:
+    wait(0.5)
+    if random.random() < 0.25:
+        raise ConnectionError("this customer's endpoint is gone")
 
 
 @job("throttled", backoff=1)

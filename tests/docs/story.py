@@ -26,7 +26,9 @@ from .pages import Block
 _GOES_ON = re.compile(r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)")
 _FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?\n")
 _VARYING = re.compile(
-    r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)", re.MULTILINE
+    r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)"
+    r"|(?<=this worker has )\d+ cores?, [\d,]+",
+    re.MULTILINE,
 )
 _LOOKS = (
     "cat ",

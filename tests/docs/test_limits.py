@@ -9,6 +9,7 @@ import pytest
 
 import postroom
 from postroom import Queue
+from postroom.base.policy.budgets import TASKS, THREADS
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.message import check_id
 from postroom.errors import DeclarationError, PostroomError
@@ -56,7 +57,7 @@ def expected() -> dict[str, list[float]]:
         "parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
         "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),
         "a wait with an unknown": of("extensions.job_arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
-        "concurrent jobs": of("base.policy.sizing", "MAX_THREADS", "MAX_TASKS"),
+        "concurrent jobs": [*of("base.policy.concurrency", "CEILING"), THREADS.urgent, TASKS.urgent],
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),

@@ -882,6 +882,13 @@ class TestSizes:
         assert ("threads" in story.broken()) == broken
 
     @pytest.mark.medium
+    @pytest.mark.parametrize(("pid", "broken"), [(2, []), (1, ["thread_safety"])])
+    def test_an_event_that_is_not_thread_safe_has_no_company(self, pid, broken):
+        story = self.together(1, thread_safe=False)
+        story.plan.workloads.append(Workload(queue="other"))
+        assert story.publish("a", queue="other").run("a", 21, pid=pid).broken() == broken
+
+    @pytest.mark.medium
     def test_all_queues_and_synchronous_flows_share_the_threads(self):
         story = self.together(1, pool=Pool(1, 1))
         story.plan.workloads.append(Workload(queue="other"))

@@ -240,12 +240,20 @@ def _history_days(value: object, source: str) -> float:
     raise SettingsError(f"history_days from {source} is {value!r}: give a number above 0 and up to 3650")
 
 
-def _history_size(value: object, source: str) -> int:
+def size_in_bytes(value: object) -> int | None:
+    """Parses a number of bytes, or a size such as "500MB" or "2GB". Returns None if the value is neither."""
     text = str(value).upper().strip()
     unit = {"MB": 10**6, "GB": 10**9}.get(text[-2:], 1)
     with suppress(ValueError):
-        if MIN_HISTORY_SIZE <= (size := float(text if unit == 1 else text[:-2]) * unit) < 2**60:
+        if 0 <= (size := float(text if unit == 1 else text[:-2]) * unit) < 2**60:
             return int(size)
+    return None
+
+
+def _history_size(value: object, source: str) -> int:
+    size = size_in_bytes(value)
+    if size is not None and size >= MIN_HISTORY_SIZE:
+        return size
     raise SettingsError(
         f'history_size from {source} is {value!r}: give at least 10 MB, in bytes or as in "500MB" or "2GB". To keep'
         ' no history, set history to "off"'

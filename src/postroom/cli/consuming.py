@@ -142,6 +142,8 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
         return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
 
+    from msgspec import structs
+
     from postroom.base.policy.startup import PoolFlags
     from postroom.base.system.container import cores
     from postroom.core.consumer.consumer import Options, consume
@@ -149,6 +151,8 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     grace = default_grace(is_worker) if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
     pool = PoolFlags(args.processes, args.threads, args.concurrency, cores(), is_worker)
+    if is_worker:
+        pool = structs.replace(pool, memory=args.memory, connections=args.connections)
     options = Options(
         app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
     )

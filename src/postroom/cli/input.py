@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from postroom.base.settings import DEFAULT_GRACE, WORKER_GRACE
+from postroom.base.settings import DEFAULT_GRACE, WORKER_GRACE, size_in_bytes
 from postroom.base.text.printable import show
 from postroom.base.url import masked
 
@@ -98,6 +98,14 @@ def seconds(text: str) -> float:
     if not 0 <= number <= 3600:
         raise argparse.ArgumentTypeError("give seconds, from 0 to 3600")
     return number
+
+
+def memory(text: str) -> int:
+    """Parses a size of at least 50 MB, below which no Python process runs a job. Returns bytes."""
+    size = size_in_bytes(text)
+    if size is None or size < 50_000_000:
+        raise argparse.ArgumentTypeError("give at least 50MB, as in 512MB or 2GB")
+    return size
 
 
 def address(text: str) -> tuple[str, int]:

@@ -1,6 +1,6 @@
 """Runs the jobs of all queues, or of those that you name, until SIGTERM or Ctrl-C.
 
-It sizes itself: jobs that wait get more threads or tasks, and jobs that compute get more processes, as far as cores,
+It sizes itself: a queue runs eight jobs at a time, and more while that does not slow them down, as far as cores,
 memory and database connections allow. --processes and --threads give it a fixed size instead.
 
 A second SIGTERM, or SIGQUIT, ends the grace period. SIGHUP reloads your code, except in a terminal, where it stops
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from .consuming import add_consumer_options, celery_queues, run_consumer
 from .errors import UsageError
+from .input import memory, positive
 
 if TYPE_CHECKING:
     from postroom.core.consumer.choice import Choice
@@ -26,11 +27,30 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     add_consumer_options(parser, is_worker=True)
+    parser.add_argument(
+        "--memory",
+        metavar="SIZE",
+        type=memory,
+        help="the memory of the worker with all its processes, such as 512MB or 2GB; by default what its container "
+        "or machine has free",
+    )
+    parser.add_argument(
+        "--connections",
+        metavar="N",
+        type=positive,
+        help="how many jobs may use the application's database at a time; by default a share of what it has free",
+    )
 
 
 def run(args: Any) -> int:
     if args.names and (args.all or args.shared):
         raise UsageError("name queues, or give --all or --shared, but not both")
+    has_fixed_size = args.processes or args.threads or args.concurrency or args.in_process
+    if has_fixed_size and (args.memory or args.connections):
+        raise UsageError(
+            "--memory and --connections are for a worker that sizes itself: leave them out, or leave out --processes,"
+            " --threads, --concurrency and --in-process"
+        )
     named = [*args.names, *(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]
     queues: Choice = named or ("shared" if args.shared else "all")
     return run_consumer(args, queues, is_worker=True)

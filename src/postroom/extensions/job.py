@@ -34,6 +34,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     concurrency: int | None
     processes: int | None
     dedicated: bool
+    thread_safe: bool
     prefetch: int | None
     recycle_events: int | None
     recycle_memory: int | None
@@ -97,8 +98,8 @@ def job(name: Any = None, **options: Any) -> Any:
             ``upgrade``, ``order_by``, ``limit``, ``rate``, ``limit_by``, ``fair_by``, ``unique_by``, ``keep``,
             ``debounce``, ``debounce_max``, ``priorities``, ``search_by`` and
             ``keep_details``. ``assign_queue`` describes ``timeout``, ``concurrency``, ``processes``, ``dedicated``,
-            ``prefetch``, ``recycle_events``, ``recycle_memory``, ``once``, ``using``, ``keep_results``, ``burst``,
-            ``steady``, ``every``, ``missed`` and ``retry_rules``.
+            ``thread_safe``, ``prefetch``, ``recycle_events``, ``recycle_memory``, ``once``, ``using``,
+            ``keep_results``, ``burst``, ``steady``, ``every``, ``missed`` and ``retry_rules``.
 
     Raises:
         DeclarationError: The function cannot be a job, or an option is invalid.

@@ -64,7 +64,7 @@ def mean_cores(pid: int, samples: int) -> float:
 
 
 def test_a_thread_has_run_for_its_cpu_time():
-    ran, waited = thread_times(os.getpid(), threading.get_native_id())
+    ran, waited, _ = thread_times(os.getpid(), threading.get_native_id())
     assert ran == pytest.approx(time.thread_time(), abs=0.05)
     assert waited >= 0
     assert thread_times(os.getpid(), 0) is None

@@ -15,8 +15,8 @@ from postroom.brokers.session import Delivery
 from postroom.core.consumer.dispatcher import Dispatcher
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.in_flight import InFlightEvent
-from postroom.core.consumer.pool_size import PoolSize
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.sizing.fixed import FixedSize
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import WorkerKind
 
@@ -32,7 +32,8 @@ class Pool:
             self.queues.append(QueueState(QueueDeclaration(name=f"q{number}", **common | options)))
             self.seconds[f"q{number}"] = seconds
         self.members = [self.executor() for _ in range(size.processes)]
-        self.dispatcher = Dispatcher(size, self.queues, self.members, SimpleNamespace(), self.run, None)
+        size.serve(self.queues, self.members)
+        self.dispatcher = Dispatcher(size, self.queues, SimpleNamespace(), self.run, None)
         self.unstarted, self.allowed, self.running, self.ends = {}, {}, Counter(), []
         self.used, self.numbers = Counter(), itertools.count()
 
@@ -84,7 +85,7 @@ class Pool:
         self.loop.close()
 
 
-sizes = st.builds(PoolSize, st.integers(1, 3), st.integers(1, 4))
+sizes = st.builds(FixedSize, st.integers(1, 3), st.integers(1, 4), st.just(False))
 durations = st.sampled_from([0.001, 0.004, 0.05, 1.0])
 options = st.fixed_dictionaries(
     {

@@ -7,13 +7,16 @@ from msgspec import Struct
 
 class PoolFlags(Struct, frozen=True):
     """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``.
-    ``adapts`` is true for ``postroom worker``."""
+    ``adapts`` is true for ``postroom worker``. Its ``memory``, in bytes, and its ``connections`` override what it
+    finds."""
 
     processes: int | None = None
     threads: int | None = None
     concurrency: int | None = None
     cores: int = 1
     adapts: bool = False
+    memory: int | None = None
+    connections: int | None = None
 
 
 class Startup(Struct):

@@ -54,6 +54,18 @@ def _cores_of_platform(folder: Path) -> int | None:
     return None
 
 
+def max_threads(root: Path = Path("/")) -> int | None:
+    """Returns how many threads and processes this user or container may have, or None if there is no limit. A small
+    dyno on Heroku allows 256."""
+    import resource  # Windows has no such module
+
+    limits = [_number(folder / "pids.max") for folder, _ in _control_groups(root, "pids")]
+    of_user, _ = resource.getrlimit(resource.RLIMIT_NPROC)
+    if of_user != resource.RLIM_INFINITY:
+        limits.append(of_user)
+    return min((limit for limit in limits if limit is not None), default=None)
+
+
 def available_memory(root: Path = Path("/"), *, limit: int | None = None) -> int | None:
     """Returns how many more bytes this process and its descendants can use, or None if the system has no ``/proc``.
     Cached files count as available, because the kernel frees them when it needs to.

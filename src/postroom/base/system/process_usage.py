@@ -5,7 +5,7 @@ import mmap
 import os
 import time
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -36,28 +36,21 @@ def peak_resident(pid: int) -> int | None:
     return 1024 * int(fields[0]) if fields else None
 
 
-def thread_demand(pid: int, thread: int) -> float | None:
-    """Returns the seconds for which a thread has run or waited for a core. Unlike its CPU time, that does not fall
-    when other programs keep the machine busy."""
-    if fields := _read(f"/proc/{pid}/task/{thread}/schedstat").split():
-        return (int(fields[0]) + int(fields[1])) / 1e9
-    fields = _read(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split()  # some sandboxes have only this
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") if fields else None
+class ThreadTimes(NamedTuple):
+    """The seconds for which a thread has run and has waited for a core, and how many ``turns`` it has had on one.
+    The last two are 0 if the system does not record them."""
+
+    ran: float
+    waited: float = 0.0
+    turns: int = 0
 
 
-def has_children(pid: int, thread: int) -> bool:
-    """Returns whether a thread has started a process that has not been waited for."""
-    return bool(_read(f"/proc/{pid}/task/{thread}/children"))
-
-
-def thread_times(pid: int, thread: int) -> tuple[float, float] | None:
-    """Returns the seconds for which a thread has run, and those for which it has waited for a core. The latter are
-    0.0 if the system does not record them."""
+def thread_times(pid: int, thread: int) -> ThreadTimes | None:
     fields = _read(f"/proc/{pid}/task/{thread}/schedstat").split()
     if fields and int(fields[0]):
-        return int(fields[0]) / 1e9, int(fields[1]) / 1e9
+        return ThreadTimes(int(fields[0]) / 1e9, int(fields[1]) / 1e9, int(fields[2]))
     if fields := _stat(pid, thread):  # some sandboxes have only this file
-        return (int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])) / os.sysconf("SC_CLK_TCK"), 0.0
+        return ThreadTimes((int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])) / os.sysconf("SC_CLK_TCK"))
     return None
 
 
@@ -202,7 +195,7 @@ def _sample_thread(pid: int, thread: int) -> _ThreadSample | None:
     times, fields = thread_times(pid, thread), _stat(pid, thread)
     if times is None or not fields:
         return None
-    return _ThreadSample(*times, is_runnable=fields[_STATE] == b"R")
+    return _ThreadSample(times.ran, times.waited, is_runnable=fields[_STATE] == b"R")
 
 
 def _wanted_cores(previous: _ThreadSample | None, current: _ThreadSample, interval: float) -> float:

@@ -89,10 +89,9 @@ class Deliveries:
         has_lines = self._broker.keeps_lines and declaration.keys is not None
         queue = self.queues[declaration.name] = QueueState(declaration, order, has_lines)
 
-    def subscribe(self, queue: QueueState, executors: int, slots: int) -> None:
-        """Subscribes to the queue. ``executors`` is how many serve it, and ``slots`` how many of its events can run
-        at a time in all of them."""
-        queue.executors, queue.slots = executors, slots
+    def subscribe(self, queue: QueueState, executors: int) -> None:
+        """Subscribes to the queue, which so many ``executors`` can serve."""
+        queue.executors = executors
         self.yielded.discard(queue)
         self.adapt(queue)
 

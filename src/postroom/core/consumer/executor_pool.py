@@ -3,12 +3,12 @@
 import logging
 import random
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any
 
-from postroom.base.databases.connections import ConnectionPool, DatabaseKind
+from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.blame import OVERDUE, how_it_ended
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
@@ -20,6 +20,7 @@ from postroom.core.executor.protocol import (
     Failed,
     GaveBack,
     Logged,
+    NeedsOwnProcess,
     Progressed,
     QueueDeclaration,
     Ready,
@@ -27,12 +28,12 @@ from postroom.core.executor.protocol import (
     Stacks,
     StartFailed,
     Starting,
+    ThreadHazard,
     Unable,
     UsedDatabase,
     Work,
 )
 
-from .autoscaler import Autoscaler
 from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
 from .choice import in_short
 from .deliveries import Deliveries
@@ -41,10 +42,11 @@ from .executor_process import ExecutorProcess
 from .executors import Executors, Template
 from .in_flight import InFlightEvent, InFlightState
 from .log import name as event_name
-from .pool_size import Bounds, PoolSize, is_elastic
 from .quarantine import Quarantine
 from .queue_state import QueueState
 from .rebalancer import Rebalancer
+from .sizing.declared import DeclaredSize
+from .sizing.size import PoolSize
 from .time_limits import TimeLimits
 from .timers import Timers
 from .worker_starts import WorkerStarts
@@ -69,7 +71,6 @@ class ExecutorPool:
         executors: Executors,
         template: Template,
         deliveries: Deliveries,
-        database: DatabaseKind,
     ) -> None:
         self.declarations = declarations
         self.starts = WorkerStarts(self, deliveries.queues)
@@ -88,7 +89,6 @@ class ExecutorPool:
         self._members: list[ExecutorProcess] = []
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
         self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # each waits for the exit of its key
-        self._autoscaler = Autoscaler(size, self._members, database) if size.adapts else None
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -110,7 +110,11 @@ class ExecutorPool:
     @property
     def processes(self) -> int:
         """How many executors the pool should have now."""
-        return self._size.processes if self._autoscaler is None else self._autoscaler.processes
+        return self._size.processes
+
+    @property
+    def is_adaptive(self) -> bool:
+        return self._size.is_adaptive
 
     @property
     def _missing(self) -> bool:
@@ -189,10 +193,11 @@ class ExecutorPool:
 
     def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
-        single = len(self.declarations) == 1 and self._size.bounds(self.declarations[0]).each == 1
-        executor.serve(
-            self.declarations, 1 if single or (executor.alone and self._size.threads) else self._size.threads
-        )
+        is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).each == 1
+        if is_single or (executor.alone and self._size.threads):
+            executor.serve(self.declarations, 1)
+        else:
+            executor.serve(self.declarations, self._size.threads, self._size.is_adaptive)
 
     def _dispatcher_for(self, declarations: list[QueueDeclaration]) -> Dispatcher:
         def later(queue: QueueState, seconds: float) -> None:
@@ -201,13 +206,8 @@ class ExecutorPool:
         queues = [self._deliveries.queues[declaration.name] for declaration in declarations]
         for queue, declaration in zip(queues, declarations, strict=True):
             queue.declaration = declaration
-        dispatcher = Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
-        for queue in queues:
-            queue.bottleneck, queue.with_old_code = self._size.bottleneck(queue.declaration), 0
-            if self._size.adapts and is_elastic(queue.declaration):
-                dispatcher.bounds[queue.name] = Bounds(self._size.processes, 1, 1)  # until ``_resize``
-                self._timers.at("check", CHECK_INTERVAL, self._check_executors)
-        return dispatcher
+        self._size.serve(queues, self._members)
+        return Dispatcher(self._size, queues, self._executors, self._assign, later)
 
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
@@ -221,6 +221,7 @@ class ExecutorPool:
         if self._able:
             self._subscribe()
         self.feed()
+        self._check_soon()
 
     def _subscribe(self) -> None:
         again = [queue.name for queue in self.served if queue.cannot_start]
@@ -228,12 +229,12 @@ class ExecutorPool:
             log.warning("%s can start again", ", ".join(again))
         for queue in self.served:
             queue.cannot_start = ""
-            bounds = self._dispatcher.bounds[queue.name]
-            self._deliveries.subscribe(queue, bounds.executors, bounds.total)
+            self._deliveries.subscribe(queue, self._size.ceiling(queue.declaration).executors)
 
     def stop(self) -> list[ExecutorProcess]:
         """Stops taking events and starting executors. Returns the remaining executors."""
         self.serving, self.stopping = False, True
+        self._size.stop()
         return self._all_executors()
 
     def _all_executors(self) -> list[ExecutorProcess]:
@@ -266,10 +267,15 @@ class ExecutorPool:
                 executor.workload.progressed(events)
             case Logged():
                 self._log.logged(message)
-            case UsedDatabase(name) if self._autoscaler is not None:
-                self._autoscaler.used_database(self._deliveries.queues[name])
-            case ConnectionCount() if self._autoscaler is not None:
-                self._autoscaler.counted(message)
+            case NeedsOwnProcess(name):
+                self._isolate(executor, name)
+                self._replace_now(executor)  # it accepts no more events
+            case ThreadHazard(text):
+                self._log.thread_hazard(text)
+            case UsedDatabase(name):
+                self._size.used_database(self._deliveries.queues[name])
+            case ConnectionCount():
+                self._size.counted(message)
             case Declared():
                 self._declared(executor, message)
             case Starting(name):
@@ -277,8 +283,8 @@ class ExecutorPool:
             case Ready(pools):
                 if not self.starts.first.done():
                     self._compare_with(pools)
-                if self._autoscaler is not None and not executor.alone:
-                    self._autoscaler.became_ready(executor, pools)
+                if not executor.alone and not self.stopping:
+                    self._size.became_ready(executor, pools)
                 self._became_ready(executor)
             case Unable(reasons) if not self.stopping:
                 self.starts.unable(executor, reasons)
@@ -297,8 +303,7 @@ class ExecutorPool:
         queue = self._deliveries.queues[outcome.queue]
         queue.timing.add(outcome.seconds, number)
         self._dispatcher.ran(queue, outcome.seconds)
-        if self._autoscaler is not None:
-            self._autoscaler.finished(queue, outcome)
+        self._size.finished(queue, outcome)
         self._deliveries.adapt(queue)
         self._feed_elsewhere([queue])
         self._recycle_if_due(executor, queue)
@@ -313,10 +318,9 @@ class ExecutorPool:
 
     def _compare_with(self, pools: list[ConnectionPool]) -> None:
         """Warns about each pool of database connections that is too small for the events that one executor runs at
-        once. A queue that adapts stays within such a pool by itself."""
-        fixed = [queue for queue in self.declarations if not (self._size.adapts and is_elastic(queue))]
+        once."""
         for pool in pools:
-            at_once = self._size.at_once(fixed, pool.for_plain, pool.for_async)
+            at_once = self._size.at_once(self.declarations, pool)
             if at_once > pool.enough_for:
                 text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
                 log.warning(text, at_once, in_short(self.names), pool.shortage)
@@ -343,8 +347,8 @@ class ExecutorPool:
         if leaving := dict(list(reasons.items())[: len(self.declarations) - 1]):
             self.give_away(leaving)
         if len(leaving) < len(reasons):
-            self._size = PoolSize(self.declarations[0].processes or 1, only_jobs=self._size.only_jobs)
-            self._autoscaler = None
+            self._size.stop()
+            self._size = DeclaredSize(self.declarations[0].processes or 1, self._size.is_worker)
             for executor in self._members:
                 executor.end()
             if self.serving:
@@ -364,15 +368,39 @@ class ExecutorPool:
                     executor.send(Recall(name))
 
     def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
-        """Gives the failed event's queue its own executor, because its worker seems to need the main thread. If that
-        need is certain, the event runs again there and no attempt is counted. Otherwise it fails like any other."""
-        is_ours = failed.queue in self.names and not self.stopping
-        if is_ours and not self.leave_shared_threads({failed.queue: "its worker needs the main thread"}):
-            executor.end()  # it is the pool's only queue, so it will have the next executor to itself
+        """Isolates the failed event's queue, because its worker seems to need the main thread. If that need is
+        certain, the event runs again and no attempt is counted. Otherwise it fails like any other."""
+        self._isolate(executor, failed.queue)
         if not failed.needs_main_thread:
             self._finished(executor, failed)
             return
         self._run_again(executor, failed, "it did not have the main thread")
+
+    def _isolate(self, executor: ExecutorProcess, name: str) -> None:
+        """Has each further event of the queue run alone in a process, on its main thread. The executors in which the
+        queue has run are replaced, because it may have left objects there that belong to another thread."""
+        if name not in self.names or self.stopping:
+            return
+        queue = self._deliveries.queues[name]
+        if self._size.is_exclusive(queue):
+            return
+        if not self._size.isolate(queue):
+            if not self.leave_shared_threads({name: "its worker needs the main thread"}):
+                executor.end()  # it is the pool's only queue, so it will have the next executor to itself
+            return
+        text = (
+            "%s is not thread-safe, so each of its jobs gets a process to itself. Declare it with thread_safe=False"
+        )
+        log.warning(text, name)
+        for member in self._members.copy():
+            if member.workload.done[name] or member.workload.load.get(name):
+                self._replace_now(member)
+
+    def _replace_now(self, executor: ExecutorProcess) -> None:
+        """Has the executor finish its running events and exit, and starts another one meanwhile."""
+        executor.end()
+        if executor not in self._retiring:
+            self._retire(executor)
 
     def _run_again(self, executor: ExecutorProcess, failed: Failed, why: str) -> None:
         events = executor.workload.take(failed.places)
@@ -404,9 +432,7 @@ class ExecutorPool:
         for name in leaving:
             self._deliveries.queues[name].former = executor
         self.give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
-        executor.end()
-        if executor not in self._retiring:
-            self._retire(executor)
+        self._replace_now(executor)
 
     # Events for its executors
 
@@ -416,12 +442,16 @@ class ExecutorPool:
         if not self.serving:
             return
         self._dispatcher.feed()
+        for executor in self._members:
+            executor.flush()
         for queue in self._dispatcher.queues if self._deliveries.yielded else ():
             if queue in self._deliveries.yielded and not self._dispatcher.is_full_for(queue):
                 self._deliveries.take_again(queue)
         with_suspects = [queue for queue in self._dispatcher.queues if queue.suspects.groups]
         if with_suspects or self._quarantine.executor is not None:
             self._quarantine.feed()
+        if "check" not in self._timers and self._size.needs_checks:
+            self._check_soon()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
         """Starts the waiting events of each of these queues that has moved to another pool. The events that have just
@@ -430,20 +460,30 @@ class ExecutorPool:
             if queue.feed != self.feed:
                 queue.feed()
 
-    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
-        """Sends events to the executor, which then runs ``slots`` of the queue's events at a time. If the queue
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None:
+        """Sends events to an executor that runs one at a time."""
+        self._assign(executor, queue, events, 1)
+        executor.flush()
+
+    def _assign(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int) -> None:
+        """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. If the queue
         ``records_starts``, the broker records them first. Also schedules the checks of time limits, and recycles the
         executor if that is due."""
+        is_lone = self._size.is_adaptive and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
+        work.is_exclusive = self._size.is_exclusive(queue)
+        work.on_main_thread = is_lone or work.is_exclusive
+        if work.is_exclusive:
+            executor.workload.exclusive.add(queue.name)
         if not queue.declaration.policy.records_starts:
-            executor.send(work)
+            executor.buffer(work)
         else:
             for event in events:
                 event.noted = True
             self._settlement.tasks.start(self._send_noted(executor, events, work))
         if saved_up := queue.withdraw_saved_up(events[0]):
             self._settlement.give_back(saved_up)
-        self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+        self._check_soon()
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)
 
@@ -461,15 +501,19 @@ class ExecutorPool:
             self._received(executor, GaveBack([item.place for item in work.items]))
             self.feed()
 
-    def _check_executors(self) -> None:
+    def _check_soon(self) -> None:
+        if "check" not in self._timers:
+            due = time.monotonic() + CHECK_INTERVAL
+            self._timers.at("check", CHECK_INTERVAL, lambda: self._check_executors(lag=time.monotonic() - due))
+
+    def _check_executors(self, lag: float) -> None:
         if self.serving:
-            if self._autoscaler is not None:
-                self._resize(self._autoscaler)
+            self._resize(lag)
             Rebalancer(self._size, self._dispatcher, self._members, self._deliveries).run()
         self._end_replaced()
         for executor in self._all_executors():
             if executor.ready and executor.workload.events:
-                self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+                self._check_soon()
                 if self._shares_loop(executor) and (running := self._loops[executor].check(executor)):
                     self._leave_blocked_loop(executor, running)
                 self._limits.enforce(executor)
@@ -479,33 +523,31 @@ class ExecutorPool:
     def _shares_loop(self, executor: ExecutorProcess) -> bool:
         """Returns whether this executor has async queues that Postroom has put together. A pool whose size the
         command has given is never split."""
-        shared = executor.shared and not executor.alone and (self._size.threads is None or self._size.adapts)
+        shared = executor.shared and not executor.alone and self._size.splits_blocked_loops
         return shared and any(queue.kind.is_async for queue in self.declarations)
 
-    def _resize(self, autoscaler: Autoscaler) -> None:
-        """Gives the queues and the pool the sizes that the autoscaler chooses."""
-        processes = autoscaler.processes
-        sizes = autoscaler.resize(self.served)
-        for queue in self.served:
-            if (size := sizes.get(queue.name)) is None:
-                continue
-            queue.bottleneck = size.bottleneck
-            ceiling = self._size.bounds(queue.declaration)
-            bounds = Bounds(ceiling.executors, min(size.each, ceiling.each), size.total)
-            self._dispatcher.bounds[queue.name], queue.slots = bounds, bounds.total
-            own = sum(executor.workload.load.get(queue.name, 0) for executor in self._all_executors())
-            queue.with_old_code = self._executors.load(queue.name) - own
+    def _resize(self, lag: float) -> None:
+        """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
+        processes = self._size.processes
+        for queue in self._size.adjust(lag, self._events_elsewhere()):
             self._deliveries.adapt(queue)
-        if autoscaler.processes > processes:
+        if self._size.processes > processes:
             self.start()
         serving = [executor for executor in self._members if executor.able and executor not in self._retiring]
         idle = [executor for executor in reversed(serving) if not executor.workload.events]
-        for executor in idle[: max(0, len(serving) - autoscaler.processes)]:
+        for executor in idle[: max(0, len(serving) - self._size.processes)]:
             self._retiring[executor] = True  # it needs no successor
             executor.end()
         self.feed()
-        if not autoscaler.is_at_rest or len(serving) > 1 or any(queue.with_old_code for queue in self.served):
-            self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+
+    def _events_elsewhere(self) -> Counter[str]:
+        """Counts the events that the executors of other pools hold, such as those with old code, by their queues."""
+        own = self._all_executors()
+        events: Counter[str] = Counter()
+        for executor in self._executors.all:
+            if executor not in own:
+                events.update({name: executor.workload.load[name] for name in executor.workload.slots})
+        return events
 
     # Recycling and deaths
 
@@ -539,8 +581,7 @@ class ExecutorPool:
         had = dict.fromkeys(
             self._deliveries.queues[event.delivery.queue] for event in executor.workload.events.values()
         )
-        if self._autoscaler is not None:
-            self._autoscaler.died(executor)
+        self._size.died(executor)
         for event in executor.workload.take_finished():
             self._settlement.consumed([event], None)
         if not executor.alone:
@@ -584,5 +625,7 @@ class ExecutorPool:
 def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:
     """Returns whether the worker may have failed because it did not run on the main thread."""
     if not executor.shared or executor.alone or failed.kind != FailureKind.FAILED:
+        return False
+    if failed.queue in executor.workload.exclusive:
         return False
     return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")

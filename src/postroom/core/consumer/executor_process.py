@@ -58,7 +58,7 @@ class ExecutorProcess:
         self.workload = Workload(self._limit_exit)
         self.stacks = WorkerStacks(self.workload, self.send, self.signal)
         self.alone = alone
-        self.shared = False  # its workers share several threads, so none has the main thread
+        self.shared = False  # its workers share several threads, so none can count on the main thread
         self.serves = serves
         self.index = 0  # its number in its pool
         self.is_announcing = False  # it cannot fork meanwhile
@@ -100,12 +100,13 @@ class ExecutorProcess:
         """Whether the executor accepts events."""
         return self.ready and not self.stopping
 
-    def serve(self, queues: list[QueueDeclaration], threads: int | None) -> None:
-        """Tells the executor which queues to serve, on at most how many threads. It replies with ``Ready`` or
+    def serve(self, queues: list[QueueDeclaration], threads: int | None, is_adaptive: bool = False) -> None:
+        """Tells the executor which queues to serve, as ``Serve`` describes. It replies with ``Ready`` or
         ``Unable``."""
         self.workload.serve(queues)
         self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
-        self.send(Serve([queue.name for queue in queues], threads, self.index))
+        names = [queue.name for queue in queues]
+        self.send(Serve(names, threads, self.index, self.shared and not self.alone, is_adaptive))
 
     def interrupt(self, busy: Busy) -> None:
         """Raises EventCancelled in the slot's worker if its event was cancelled, or is overdue and had its start
@@ -155,6 +156,13 @@ class ExecutorProcess:
     def send(self, message: Down) -> None:
         """Sends a message without blocking. If the process is dead, the message is dropped; ``on_death`` follows."""
         self._socket.send(message)
+
+    def buffer(self, message: Down) -> None:
+        """Keeps a message until the next ``send`` or ``flush``."""
+        self._socket.buffer(message)
+
+    def flush(self) -> None:
+        self._socket.flush()
 
     def read(self) -> bool:
         """Reads and dispatches the executor's messages. Returns False if there was nothing to read."""

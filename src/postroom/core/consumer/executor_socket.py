@@ -20,11 +20,23 @@ class ExecutorSocket:
         self._loop = loop
         self._frames = Frames(Up)
         self._unsent = bytearray()
+        self._buffered: list[bytes] = []
         loop.add_reader(self._socket, on_readable)
 
     def send(self, message: Down) -> None:
         """Sends a message, or drops it if the executor is dead."""
-        data = frame(message)
+        self.buffer(message)
+        self.flush()
+
+    def buffer(self, message: Down) -> None:
+        """Keeps a message for the next ``flush``. Each write wakes the executor, which may take our core."""
+        self._buffered.append(frame(message))
+
+    def flush(self) -> None:
+        if not self._buffered:
+            return
+        data = b"".join(self._buffered)
+        self._buffered.clear()
         if self._unsent:
             self._unsent += data
             return

@@ -42,6 +42,7 @@ from .in_flight import InFlightEvent, InFlightState
 from .log import Log, name
 from .queue_state import QueueState
 from .settlement import current_moment
+from .sizing.declared import DeclaredSize
 
 log = logging.getLogger("postroom")
 
@@ -111,10 +112,11 @@ class InlineConsumer:
     def serve(self, serving: list[QueueDeclaration]) -> None:
         """Subscribes to these queues. Call this on the loop."""
         self.deliveries.serve(serving)
-        for queue in self.deliveries.queues.values():
-            if queue.prefetch is None:
-                queue.attach(self._changed.set)
-                self.deliveries.subscribe(queue, 1, queue.declaration.concurrency or 1)
+        new = [queue for queue in self.deliveries.queues.values() if queue.prefetch is None]
+        DeclaredSize(1, is_worker=True).serve(new, [])
+        for queue in new:
+            queue.attach(self._changed.set)
+            self.deliveries.subscribe(queue, 1)
 
     async def _next(self) -> Job | None:
         """Settles finished events, then waits for and returns the next function to call on the workers' thread: a

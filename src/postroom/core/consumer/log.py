@@ -56,6 +56,7 @@ class Log:
         self._tracebacks: OrderedDict[tuple[str, int], float] = OrderedDict()  # when each kind was last written
         self._history: Recorder | None = None
         self._suspended: Delivery | None = None  # the latest event whose flow has only begun to wait
+        self._thread_hazards: set[str] = set()
 
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
         """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
@@ -67,6 +68,12 @@ class Log:
         elif declared.history.url != HISTORY_OFF:
             self._history = Recorder(HistoryStore(broker, declared.history), kept, declared.release)
         self.metrics.unrecorded = self._history is None
+
+    def thread_hazard(self, text: str) -> None:
+        """Warns about code that may not be thread-safe, once for all executors."""
+        if text not in self._thread_hazards:
+            self._thread_hazards.add(text)
+            _log.warning("%s", text)
 
     def history_progress(self) -> HistoryProgress:
         return HistoryProgress() if self._history is None else self._history.progress()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import Declared, QueueDeclaration
-from postroom.core.queues.assign import DEFAULT_TIMEOUT
+from postroom.core.queues.assign import DEFAULT_TIMEOUT, WorkerKind
 from postroom.errors import DeclarationError, PostroomError
 
 from .blocked_loop import BLOCKS_LOOP
@@ -16,17 +16,22 @@ from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
 from .executor_process import ExecutorProcess
 from .executors import Executors, Template, Updated
-from .pool_size import PoolSize, is_elastic, shared_size
+from .sizing.adaptive import AdaptiveSize
+from .sizing.declared import DeclaredSize
+from .sizing.fixed import FixedSize
+from .sizing.resources import Resources
+from .sizing.size import PoolSize, is_elastic
 
 log = logging.getLogger("postroom")
 
-PROCESS_POOL, SHARED, SHARED_ASYNC, OWN = range(4)
+PROCESS_POOL, SHARED, SHARED_ASYNC, SINGLE_THREADED, OWN = range(5)
 """The kinds of pools, in the order in which they start."""
 
 
 class Placement:
-    """Decides which queues share a pool, according to the command's ``flags``: see ``_pool_key``. A queue whose
-    worker needs the main thread, or may have blocked a shared event loop, later gets a pool of its own.
+    """Decides which queues share a pool, according to the command's ``flags``: see ``_pool_key``. A queue that
+    may have blocked a shared event loop later gets a pool of its own. So does one whose worker needs the main thread,
+    unless its pool can give it that.
 
     ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
     the queues whenever new pools take over."""
@@ -43,7 +48,8 @@ class Placement:
         self._executors = executors
         self._deliveries = deliveries
         self._flags = flags
-        self._shared_size = shared_size(flags)
+        self._shared_size = _shared_size(flags)
+        self._resources = Resources(flags)
         self._choose = choose
         self._served = served
         self._reloading: asyncio.Task[None] | None = None
@@ -69,9 +75,10 @@ class Placement:
         """Creates, starts and returns the pools for these queues. The first pool adopts the executor ``first``, from
         which ``template`` is forked if further executors will be needed, unless it becomes the main process."""
         pools: list[ExecutorPool] = []
+        self._resources.use_database(declared.database)
 
         def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
-            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries, declared.database)
+            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries)
             pools.append(apart)
             if pools is self._serving:
                 apart.serve()
@@ -100,7 +107,9 @@ class Placement:
         template.has_main = declared.startup.main_process is not None
         is_parent = self._executors.make_main(first, declared, template)
         runs_hooks = declared.startup.announces or template.has_main  # a new import would repeat the startup
-        if recycles or runs_hooks or sum(pool.processes for pool in pools) > 1:
+        # Otherwise a job would have to wait for an import, or share the GIL with one that computes.
+        may_split = len(queues) > 1 and any(pool.is_adaptive for pool in pools)
+        if recycles or runs_hooks or may_split or sum(pool.processes for pool in pools) > 1:
             self._executors.make_template(first, declared, template)
         pools[0].start(None if is_parent else first)
         for pool in pools[1:]:
@@ -110,22 +119,32 @@ class Placement:
     def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
         """Returns the queues and the size of each pool."""
         groups: dict[tuple[int, str], list[QueueDeclaration]] = {}
+        has_loop = any(queue.kind.is_async for queue in queues)
         for queue in queues:
-            groups.setdefault(self._pool_key(queue, is_only=len(queues) == 1), []).append(queue)
+            groups.setdefault(self._pool_key(queue, len(queues) == 1, has_loop), []).append(queue)
         # The first pool adopts the first executor.
         ordered = sorted(groups.items(), key=lambda item: item[0][0])
         return [
             (group, self._own_size(group[0]) if rank == OWN else self._size_of(group)) for (rank, _), group in ordered
         ]
 
-    def _pool_key(self, queue: QueueDeclaration, is_only: bool) -> tuple[int, str]:
-        """Returns a key that is equal for the queues of one pool. ``is_only``: the consumer has no other queue."""
+    def _pool_key(self, queue: QueueDeclaration, is_only: bool, has_loop: bool) -> tuple[int, str]:
+        """Returns a key that is equal for the queues of one pool. ``is_only`` means that the consumer has no other
+        queue, and ``has_loop`` that it has an async one."""
         if queue.policy.process_pool and self._shared_size is None:
             return PROCESS_POOL, ""
         if queue.name in self._need_main_thread:
             return OWN, queue.name
         if self._shared_size is not None or self._flags.adapts:
-            return (OWN, queue.name) if queue.dedicated and not is_only else (SHARED, "")
+            if queue.dedicated and not is_only:
+                return OWN, queue.name
+            if queue.thread_safe:
+                return SHARED, ""
+            if queue.kind is not WorkerKind.FUNCTION:  # it may have a thread or an event loop of its own
+                return OWN, queue.name
+            if self._shared_size is not None and (self._shared_size.threads > 1 or has_loop):
+                return SINGLE_THREADED, ""
+            return SHARED, ""
         if not _is_small(queue):
             return OWN, queue.name
         # They are kept apart so that a plain worker that computes, hangs or crashes does not hold up the event loop.
@@ -134,18 +153,22 @@ class Placement:
     def _size_of(self, queues: list[QueueDeclaration]) -> PoolSize:
         """Returns the size of a pool that these queues share."""
         if threads := max(queue.policy.pool_threads or 0 for queue in queues):
-            return PoolSize(1, threads, only_jobs=self._flags.adapts)
+            return FixedSize(1, threads, self._flags.adapts)
         if self._shared_size is not None:
-            return self._shared_size.fitted(queues)
+            threads = self._shared_size.threads if any(queue.thread_safe for queue in queues) else 1
+            return FixedSize(self._shared_size.processes, threads, self._flags.adapts).fitted(queues)
         if all(queue.policy.process_pool for queue in queues):
-            return PoolSize(max(queue.policy.pool_size or self._flags.cores for queue in queues), 1)
-        return PoolSize.adapting(queues, self._flags.cores) if self._flags.adapts else PoolSize(1)
+            processes = max(queue.policy.pool_size or self._flags.cores for queue in queues)
+            return FixedSize(processes, 1, is_worker=False)
+        if self._flags.adapts:
+            return AdaptiveSize(queues, self._resources)
+        return DeclaredSize(1, is_worker=False)
 
     def _own_size(self, queue: QueueDeclaration) -> PoolSize:
         """Returns the size of a pool that has only this queue."""
         if self._flags.adapts and is_elastic(queue) and queue.name not in self._need_main_thread:
-            return PoolSize.adapting([queue], self._flags.cores)
-        return PoolSize(queue.processes or 1, only_jobs=self._flags.adapts)
+            return AdaptiveSize([queue], self._resources)
+        return DeclaredSize(queue.processes or 1, self._flags.adapts)
 
     def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
         """Makes the ``fresh`` pools serve their queues, and ``template`` the one to fork from. The old executors
@@ -210,9 +233,17 @@ class Placement:
                 raise DeclarationError("\n".join(f"{name}: {reason}" for name, reason in reasons.items()))
 
 
+def _shared_size(flags: PoolFlags) -> FixedSize | None:
+    """Returns the size that the command's flags give to the pool that all queues share, or None if they give none."""
+    processes = flags.processes or flags.concurrency
+    if not (processes or flags.threads):
+        return None
+    return FixedSize(processes or flags.cores, flags.threads or 1, flags.adapts)
+
+
 def _is_small(queue: QueueDeclaration) -> bool:
-    """Returns whether the queue may share an executor: it is not dedicated, runs one event at a time, and has at most
-    the default time limit. So little is lost if an event of another queue kills the executor."""
+    """Returns whether the queue may share an executor: it is thread-safe and not dedicated, runs one event at a time,
+    and has at most the default time limit. So little is lost if an event of another queue kills the executor."""
     short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
     single = (queue.processes or 1) == (queue.concurrency or 1) == 1
-    return short and single and not queue.dedicated
+    return short and single and queue.thread_safe and not queue.dedicated

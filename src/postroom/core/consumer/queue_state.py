@@ -50,6 +50,8 @@ class QueueState:
         self.orphans: dict[InFlightEvent, float] = {}  # with the monotonic time of their last sign of life
         self.executors = 0  # 0 while none can start
         self.slots = 1  # how many of its events, or batches, can run at a time
+        self.has_reserve = False  # an urgent event may start even if all these slots are in use
+        self.needs_own_process = False  # an event has shown that it is not thread-safe
         self.with_old_code = 0  # its events in executors that a reload has replaced, if they are to take no slot
         self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.feed: Callable[[], None] = lambda: None
@@ -200,9 +202,10 @@ class QueueState:
 
     @property
     def urgent_beyond(self) -> int:
-        """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally."""
+        """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally, and
+        otherwise one if the pool has a reserve for it."""
         slots = self.slots * (self.declaration.batch_size if self.is_batch else 1)
-        return slots if (self.prefetch or 0) > slots else 0
+        return slots if (self.prefetch or 0) > slots else int(self.has_reserve)
 
     def wanted_demand(self) -> KeyDemand | None:
         """Returns how to take the queue's events from the broker, or None if it has no keys."""

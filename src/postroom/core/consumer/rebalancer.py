@@ -10,8 +10,8 @@ from postroom.core.executor.protocol import Recall
 from .deliveries import Deliveries
 from .dispatcher import Dispatcher
 from .executor_process import ExecutorProcess
-from .pool_size import PoolSize
 from .queue_state import QueueState
+from .sizing.size import PoolSize
 
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
 
@@ -31,11 +31,8 @@ class Rebalancer:
         self._deliveries = deliveries
 
     def run(self) -> None:
-        """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
-        busy = [queue for queue in self._dispatcher.queues if queue.waiting or self._dispatcher.held(queue)]
-        for queue, slots in self._dispatcher.expected_slots(busy).items():
-            queue.slots = slots
-            self._deliveries.adapt(queue)
+        """Moves the events that wait too long."""
+        busy = [queue for queue in self._dispatcher.queues if queue.waiting or self._size.held(queue)]
         running: dict[str, RunTimes] = {}
         for executor in self._members:
             if not executor.ready:
@@ -52,7 +49,7 @@ class Rebalancer:
     def _recall_if_slow(self, queue: QueueState, running: RunTimes) -> None:
         """Recalls the events that were sent ahead to an executor if they would wait there for over
         ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue."""
-        total = self._dispatcher.bounds[queue.name].total
+        total = self._size.bounds(queue).total
         for executor, seconds in running.items():
             slots = executor.workload.slots[queue.name]
             ahead = executor.workload.load[queue.name] - slots
@@ -80,12 +77,14 @@ class Rebalancer:
         that key."""
         is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
         if is_waiting and queue.declaration.keys is not None and not queue.has_lines:
-            is_waiting = not self._dispatcher.held(queue)
+            is_waiting = not self._size.held(queue)
         now = time.monotonic()
-        if not is_waiting and queue not in self._deliveries.yielded:
+        has_yielded = queue in self._deliveries.yielded
+        interval = prefetch.HELD_SECONDS if has_yielded else self._size.yields_after
+        if not is_waiting and not has_yielded:
             queue.timing.served_at = now
-        elif now - queue.timing.served_at > prefetch.HELD_SECONDS:
-            queue.timing.served_at = now  # so the broker is asked once a second
+        elif now - queue.timing.served_at > interval:
+            queue.timing.served_at = now  # so the broker is asked once in each interval
             self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
 
     def _recall(self, queue: QueueState) -> None:

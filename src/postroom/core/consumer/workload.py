@@ -63,6 +63,7 @@ class Workload:
         self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
         self.excused: set[InFlightEvent] = set()  # another queue may have blocked their event loop
         self.done: Counter[str] = Counter()  # the events that the executor has run, by queue
+        self.exclusive: set[str] = set()  # the queues whose events it has had to itself
         self.memory = 0  # its peak usage, in bytes
         self.has_same_broker = True  # Another database would never accept the epoch of a delivery.
         self._on_empty = on_empty

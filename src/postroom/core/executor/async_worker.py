@@ -82,6 +82,11 @@ class WorkerTasks:
         self._waiting.extend([list(items)] if self._is_batch else items)
         self._loop.call_soon_threadsafe(self._begin)
 
+    @property
+    def running(self) -> int:
+        """How many events are running or about to start."""
+        return len(self._tasks)
+
     def recall(self) -> list[int]:
         """Removes the events that have not started. Returns their places."""
         jobs = [job for slot in self._unstarted.copy() if (job := self._unstarted.pop(slot, None)) is not None]

@@ -113,12 +113,12 @@ def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.W
     channel.expects_fork = False
     current_loop.set(loop := WorkerLoop())
     with closing(loop), ExitStack() as stops:
-        started, threads = _started(chain([message], channel.inbox), channel, log, stops)
+        started, serve = _started(chain([message], channel.inbox), channel, log, stops)
         if declared.startup.main_process == "executor" and any(runner.policy.process_pool for runner, _ in started):
             announce_and_log("ready")
             channel.inbox = _announcing_shutdown(channel.inbox, stops)
-        if started:
-            _serve(started, threads, channel, log)
+        if serve is not None:
+            _serve(started, serve, channel, log)
 
 
 def _announcing_shutdown(inbox: Iterator[Any], stops: ExitStack) -> Iterator[Any]:
@@ -137,12 +137,12 @@ def _prepare_fork(channel: "Channel") -> str:
     return fork.obstacle(channel.descriptors)
 
 
-def _serve(started: list[Started], threads: int | None, channel: "Channel", log: worker_log.WorkerLog) -> None:
-    if threads != 1:
+def _serve(started: list[Started], serve: Serve, channel: "Channel", log: worker_log.WorkerLog) -> None:
+    if serve.threads != 1:
         share_one_heap()
-    workers = Workers(started, threads, Scoreboard(channel.scoreboard_fd), channel.send)
+    workers = Workers(started, serve, Scoreboard(channel.scoreboard_fd), channel.send)
     log.running = workers.running
-    handle_signal(SOFT_LIMIT, lambda *_: workers.enforce_limits())
+    handle_signal(SOFT_LIMIT, lambda *_: workers.interrupt_main_thread())
     workers.start()
     drain_unused_outbox()
     database = current().database
@@ -348,10 +348,10 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
 
 def _started(
     inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog, stops: ExitStack
-) -> tuple[list[Started], int | None]:
-    """Starts the lifespans, and the workers of the queues that the consumer names. Returns the workers and the limit
-    on their threads, or no workers if they cannot start or the executor is stopped first. Pushes their cleanup onto
-    ``stops``. Meanwhile it answers requests to call hooks, so an executor for hooks stays here."""
+) -> tuple[list[Started], Serve | None]:
+    """Starts the lifespans, and the workers of the queues that the consumer names. Returns the workers and the
+    message that names them, or neither if they cannot start or the executor is stopped first. Pushes their cleanup
+    onto ``stops``. Meanwhile it answers requests to call hooks, so an executor for hooks stays here."""
     started: dict[str, Started] = {}
 
     def give_up(reason: str) -> None:
@@ -394,7 +394,7 @@ def _started(
         log.starting = ""
         channel.send(Starting(""))
         if not reasons:
-            return [started[name] for name in message.queues], message.threads
+            return [started[name] for name in message.queues], message
         channel.send(Unable(reasons))
         if not started:
             break

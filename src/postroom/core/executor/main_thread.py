@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Final
 
 from .freeing import linked_errors
+from .thread_safety import ProcessIsShared
 
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])  # the instruction of a raise statement
 
@@ -30,11 +31,14 @@ _RAISED_IN_C: Final = {
 
 
 def needs_main_thread(error: BaseException) -> bool:
-    """Returns whether this error, or one that caused it, was raised because the code was not on the main thread."""
+    """Returns whether this error, or one that caused it, was raised because the code was not on the main thread, or
+    did not have its process to itself."""
     return any(map(_is_thread_error, linked_errors(error)))
 
 
 def _is_thread_error(error: BaseException) -> bool:
+    if isinstance(error, ProcessIsShared):
+        return True
     origin, kind = _origin(error), type(error)
     if origin is None:
         return False

@@ -43,7 +43,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 22
+PROTOCOL = 23
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -165,11 +165,14 @@ class Unable(Struct, tag=13, array_like=True):
 
 class Serve(Struct, tag=4, array_like=True):
     """Down: the queues that this executor serves, the most threads that their synchronous workers share, and its
-    number in its pool."""
+    number in its pool. ``is_shared`` means that a queue which is not thread-safe can be moved away from the others.
+    ``is_adaptive`` means that the pool sizes itself, and that a ``Work`` may ask for the main thread."""
 
     queues: list[str]
     threads: int | None
     index: int = 0
+    is_shared: bool = False
+    is_adaptive: bool = False
 
 
 class Fork(Struct, tag=19, array_like=True):
@@ -192,9 +195,22 @@ class Ready(Struct, tag=5, array_like=True):
 
 
 class UsedDatabase(Struct, tag=29, array_like=True):
-    """Up, once for each queue, before an outcome: its worker has used the application's database."""
+    """Up, once for each queue, at the latest before an outcome: its worker has used the application's database. On
+    SQLite only writing counts."""
 
     queue: str
+
+
+class NeedsOwnProcess(Struct, tag=33, array_like=True):
+    """Up: a worker of this queue changes the working directory. The executor gives back all further events."""
+
+    queue: str
+
+
+class ThreadHazard(Struct, tag=34, array_like=True):
+    """Up: a warning that the application uses something that is not thread-safe."""
+
+    text: str
 
 
 class CountConnections(Struct, tag=30, array_like=True):
@@ -257,11 +273,14 @@ class HooksDone(Struct, tag=15, array_like=True):
 
 class Work(Struct, tag=6, array_like=True):
     """Down: events of one queue, and how many of its events may run at a time from now on. For a batch worker they
-    are one batch."""
+    are one batch. With ``on_main_thread``, the first of them runs there. ``is_exclusive`` promises that no other
+    event runs in the executor meanwhile."""
 
     queue: str
     items: list[Item]
     slots: int
+    on_main_thread: bool = False
+    is_exclusive: bool = False
 
 
 class Done(Struct, tag=7, array_like=True):
@@ -380,6 +399,8 @@ Up = (
     | OutboxesDrained
     | UsedDatabase
     | ConnectionCount
+    | NeedsOwnProcess
+    | ThreadHazard
 )
 
 _encode = msgspec.msgpack.Encoder().encode

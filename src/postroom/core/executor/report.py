@@ -83,8 +83,7 @@ class OutcomeReport:
         if self._memory_limit and not isinstance(error, Recalled) and self._memory() >= self._memory_limit:
             self.is_over_memory = idle = True
         if self._watches_database and _has_used_database(error):
-            self._watches_database = False
-            self._send(UsedDatabase(self.runner.name))
+            self.used_database()
         if error is not None:
             if isinstance(error, Recalled) or self.scoreboard.recalled[place] == CUT_OFF:
                 self._send(GaveBack([place]))
@@ -108,6 +107,12 @@ class OutcomeReport:
         else:
             self.scoreboard.states[place] = FINISHED
             self.done([place], seconds, idle, steps)
+
+    def used_database(self) -> None:
+        """Tells the consumer, once, that the worker uses the application's database."""
+        if self._watches_database:
+            self._watches_database = False
+            self._send(UsedDatabase(self.runner.name))
 
     def done(self, places: list[int], seconds: float, idle: bool, steps: StepReport | None = None) -> None:
         """Buffers successes that are already marked on the scoreboard, and sends the buffer if it is full or no other

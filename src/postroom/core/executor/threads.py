@@ -2,6 +2,7 @@
 
 import threading
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -9,13 +10,14 @@ from typing import Final
 from .consume import Job, consume_batch, consume_one, items_of
 from .failure import Recalled
 from .own_thread import OwnThread
-from .protocol import Item, Scoreboard
+from .protocol import Scoreboard, Work
 from .report import OutcomeReport
 from .slot import Slot
 from .worker_log import Running
 
 KEPT_THREADS: Final = 64
-"""Without a limit on threads, a queue takes over another's idle thread only once the executor has this many."""
+"""Without a limit on threads, a queue takes over another's idle thread only once the executor has this many. With a
+limit it always takes the one that has run last."""
 
 
 class WorkerThread:
@@ -31,7 +33,7 @@ class WorkerThread:
 
 class ThreadPool:
     """The threads of an executor, which start on demand. There are at most ``limit`` of them, plus those of workers
-    that need their own. If ``main`` is given, it is the first one."""
+    that need their own. If ``main`` is given, a queue can ask for it. With a limit of 1 it is the only one."""
 
     def __init__(self, scoreboard: Scoreboard, limit: int | None, main: OwnThread | None) -> None:
         self.lock = threading.Lock()
@@ -42,21 +44,23 @@ class ThreadPool:
         self._started = 0
         self._idle: dict[WorkerThread, QueueThreads | None] = {}  # with their last queue, the longest idle first
         self._pending: deque[QueueThreads] = deque()  # queues that wait for a thread
-        if main is not None:
-            self._idle[self.add(main)] = None
-            self._started = 1
+        self.main = None if main is None else self.add(main)
+        self._main_is_idle = True
+        self._pending_for_main: deque[QueueThreads] = deque()
 
     def add(self, thread: OwnThread) -> WorkerThread:
         self.threads.append(WorkerThread(thread, self._scoreboard))
         return self.threads[-1]
 
-    def acquire(self, queue: "QueueThreads") -> WorkerThread | None:
+    def acquire(self, queue: "QueueThreads", on_main_thread: bool) -> WorkerThread | None:
         """Returns an idle or new thread for the queue. If all are busy, returns None, and ``release`` hands the queue
         one later. It prefers a thread that last ran this queue, because its worker may have created objects that are
         bound to it."""
+        if self.main is not None and (on_main_thread or self._limit == 1):
+            return self._acquire_main(queue)
         thread = next((thread for thread, last in reversed(self._idle.items()) if last is queue), None)
-        if thread is None and self._idle and self._started >= (self._limit or KEPT_THREADS):
-            thread = next(iter(self._idle))
+        if thread is None and self._idle and (self._limit is not None or self._started >= KEPT_THREADS):
+            thread = next(iter(self._idle) if self._limit is None else reversed(self._idle))
         if thread is not None:
             del self._idle[thread]
         elif self._started == self._limit:
@@ -66,8 +70,19 @@ class ThreadPool:
             self._started += 1
         return thread
 
+    def _acquire_main(self, queue: "QueueThreads") -> WorkerThread | None:
+        if self._main_is_idle:
+            self._main_is_idle = False
+            return self.main
+        self._pending_for_main.append(queue)
+        return None
+
     def release(self, thread: WorkerThread, queue: "QueueThreads") -> None:
-        if self._pending:
+        if thread is self.main:
+            self._main_is_idle = not self._pending_for_main
+            if self._pending_for_main:
+                self._pending_for_main.popleft().begin(thread)
+        elif self._pending:
             self._pending.popleft().begin(thread)
         else:
             self._idle[thread] = queue
@@ -80,9 +95,13 @@ class ThreadPool:
 
 class QueueThreads:
     """Runs the events of one synchronous worker. It takes threads from the pool, and releases them when no event
-    waits. ``own`` is the thread on which the worker has started, if it must consume there."""
+    waits. ``own`` is the thread on which the worker has started, if it must consume there. ``clean_up`` is called
+    after each event."""
 
-    def __init__(self, report: OutcomeReport, pool: ThreadPool, own: OwnThread | None) -> None:
+    def __init__(
+        self, report: OutcomeReport, pool: ThreadPool, own: OwnThread | None, clean_up: Callable[[], None]
+    ) -> None:
+        self._clean_up = clean_up
         self._report = report
         self._pool = pool
         self._jobs: deque[Job] = deque()
@@ -91,14 +110,20 @@ class QueueThreads:
         self._own_is_idle = own is not None
         self._ended = threading.Condition(pool.lock)
 
-    def put(self, items: list[Item], slots: int) -> None:
-        """Queues events to be consumed, ``slots`` at a time. For a batch worker they are one batch."""
+    @property
+    def running(self) -> int:
+        """How many events are running or about to start."""
+        return self._active
+
+    def put(self, work: Work) -> None:
+        """Queues events to be consumed. For a batch worker they are one batch."""
         with self._pool.lock:
-            self._report.slots = slots
-            self._jobs.extend([items] if self._report.runner.kind.is_batch else items)
-            for _ in range(min(slots - self._active, len(self._jobs))):
+            self._report.slots = work.slots
+            self._jobs.extend([work.items] if self._report.runner.kind.is_batch else work.items)
+            for index in range(min(work.slots - self._active, len(self._jobs))):
                 self._active += 1
-                thread = self._own if self._own_is_idle else self._pool.acquire(self)
+                on_main_thread = work.on_main_thread and index == 0
+                thread = self._own if self._own_is_idle else self._pool.acquire(self, on_main_thread)
                 self._own_is_idle = False
                 if thread is not None:
                     self.begin(thread)
@@ -126,6 +151,7 @@ class QueueThreads:
                 report.settle(job, Recalled(), None, 0.0, True)
             else:
                 consume_one(report, job, slot, not jobs)
+            self._clean_up()
 
     def _leave(self, thread: WorkerThread, job: Job | None) -> bool:
         """Releases the thread and puts ``job`` back, if the queue has more threads than slots or no job is left.

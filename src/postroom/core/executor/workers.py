@@ -1,6 +1,7 @@
 """The started workers of an executor: hands them the consumer's events, and reports their progress."""
 
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -10,8 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import structs
 
 from postroom.base.wire import event
+from postroom.core.queues import registry
 from postroom.core.runtime.worker_loop import current_loop
 
+from . import thread_safety
 from .database_server import count_connections
 from .failure_log import FailureLog
 from .own_thread import OwnThread, exit_on_error
@@ -22,12 +25,15 @@ from .protocol import (
     GetStacks,
     Interrupted,
     LogFailure,
+    NeedsOwnProcess,
     OutboxesDrained,
     Progressed,
     Recall,
     Scoreboard,
+    Serve,
     Stacks,
     Stop,
+    ThreadHazard,
     Work,
 )
 from .report import FLUSH_INTERVAL, OutcomeReport
@@ -45,19 +51,29 @@ Started = tuple[QueueRunner, OwnThread | None]
 
 
 class Workers:
-    """The workers of all queues of an executor. Synchronous ones share a pool of at most ``threads`` threads, and
-    async ones share an event loop. A pool of one thread uses the main thread, where the soft time limit can interrupt
-    even a system call."""
+    """The workers of all queues of an executor. Synchronous ones share a pool of threads, and async ones share an
+    event loop. A pool of one thread uses the main thread, where the soft time limit can interrupt even a system call.
+    A larger one uses it for the events for which the consumer asks."""
 
     def __init__(
-        self, started: list[Started], threads: int | None, scoreboard: Scoreboard, send: Callable[..., None]
+        self, started: list[Started], serve: Serve, scoreboard: Scoreboard, send: Callable[..., None]
     ) -> None:
         self._started = started
-        self._main = OwnThread(None) if threads == 1 else None
-        self._pool = ThreadPool(scoreboard, threads, self._main)
+        self._is_adaptive = serve.is_adaptive
+        self._main = OwnThread(None) if serve.threads == 1 or serve.is_adaptive else None
+        self._pool = ThreadPool(scoreboard, serve.threads, self._main)
+        # Celery's tasks stay in the kind of pool that the application has chosen.
+        self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.process_pool}
+        self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process)
+        self._intake = threading.Lock()
+        self._accepts_events = True
+        self._exclusive: set[str] = set()  # the queues that never share this process
+        # An application that declares the option knows about threads.
+        self._warns = bool(self._movable) and not _declares_thread_unsafe_job()
+        self._modules = 0  # how many were imported at the latest look for hazards
         self._queues: dict[str, QueueThreads | WorkerTasks] = {}
         self._async_slots: Slots | None = None
-        self._reports: list[OutcomeReport] = []
+        self._reports: dict[str, OutcomeReport] = {}
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
         self._send = send
         self._failure_log = FailureLog()
@@ -67,7 +83,7 @@ class Workers:
         recycles = any(runner.options.recycle_memory for runner, _ in started)
         for runner, thread in started:
             report = OutcomeReport(runner, scoreboard, send, self._waiting, recycles)
-            self._reports.append(report)
+            self._reports[runner.name] = report
             if runner.kind.is_async:
                 from . import async_worker
 
@@ -75,12 +91,19 @@ class Workers:
                 self._async_slots = self._async_slots or async_worker.Slots(scoreboard, loop)
                 self._queues[runner.name] = async_worker.WorkerTasks(report, self._async_slots, loop)
             else:
-                self._queues[runner.name] = QueueThreads(report, self._pool, thread)
+                self._queues[runner.name] = QueueThreads(report, self._pool, thread, self._directory.restore)
 
     def start(self) -> None:
         _start_thread("postroom-report", self._report)
+        if self._movable:
+            self._directory.guard()
+        self._warn_of_hazards()
         event.listen_to_progress(self._note_progress)
-        if maintenance := [each for runner, _ in self._started for each in runner.maintenance]:
+        maintenance: list[Callable[[], None]] = []
+        if self._is_adaptive and any(runner.has_database for runner, _ in self._started):
+            maintenance.append(self._report_database_use)
+        maintenance += [each for runner, _ in self._started for each in runner.maintenance]
+        if maintenance:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
 
     def run(self, inbox: Iterator[Any]) -> None:
@@ -98,14 +121,24 @@ class Workers:
         for queue in self._queues.values():
             if not isinstance(queue, QueueThreads):
                 queue.end().result()
-        for report in self._reports:
+        for report in self._reports.values():
             report.flush()
         self._failure_log.finish()
 
-    def enforce_limits(self) -> None:
-        """Raises TimeLimitReached or EventCancelled as the consumer has asked. Called on the main thread."""
+    def interrupt_main_thread(self) -> None:
+        """Raises TimeLimitReached or EventCancelled in the event on the main thread, if the consumer has asked for
+        that. A signal's handler calls it."""
+        if self._pool.main is not None:
+            self._pool.main.slot.enforce()
+
+    def _interrupt_other_threads(self) -> None:
+        """Does the same for all other events. The main thread cannot, because its event may be waiting in C."""
+        main = None if self._pool.main is None else self._pool.main.slot
         for slot in self._slots():
-            slot.enforce()
+            if slot is main:
+                slot.unblock()
+            else:
+                slot.enforce()
 
     def _slots(self) -> list[Slot]:
         return [*(self._async_slots.all if self._async_slots else ()), *(each.slot for each in self._pool.threads)]
@@ -114,7 +147,7 @@ class Workers:
         queues = self._queues
         for message in inbox:
             if isinstance(message, Work):
-                queues[message.queue].put(message.items, message.slots)
+                self._put(message)
             elif isinstance(message, Recall):
                 self._send(GaveBack(queues[message.queue].recall()))
             elif isinstance(message, DrainOutboxes):
@@ -128,12 +161,54 @@ class Workers:
         for runner, _ in self._started:
             runner.stopping.set()
         _start_thread("postroom-stacks", self._answer_while_stopping, inbox)
-        self._send(GaveBack([place for queue in queues.values() for place in queue.recall()]))
+        self._give_back_unstarted()
         for queue in queues.values():
             if isinstance(queue, QueueThreads):
                 queue.join()
         if self._main is not None:
             self._main.end()
+
+    def _put(self, work: Work) -> None:
+        queue = self._queues[work.queue]
+        if work.is_exclusive:
+            self._exclusive.add(work.queue)
+        with self._intake:
+            if not self._accepts_events:
+                self._send(GaveBack([item.place for item in work.items]))
+            elif isinstance(queue, QueueThreads):
+                queue.put(work)
+            else:
+                queue.put(work.items, work.slots)
+        if self._warns and len(sys.modules) != self._modules:
+            self._warn_of_hazards()
+
+    def _give_back_unstarted(self) -> None:
+        self._send(GaveBack([place for queue in self._queues.values() for place in queue.recall()]))
+
+    def _claim_process(self, queue: str) -> bool:
+        """Returns whether the running event of this queue may change the whole process. Unless the consumer has
+        promised that, the executor accepts no more events, and the answer is whether no other is running."""
+        if queue in self._exclusive:
+            return True
+        with self._intake:
+            self._accepts_events = False
+            self._send(NeedsOwnProcess(queue))
+            self._give_back_unstarted()
+            return sum(each.running for each in self._queues.values()) <= 1
+
+    def _report_database_use(self) -> None:
+        """Reports the queues whose running events have used the database, since a long one ends too late for that."""
+        for thread in self._pool.threads.copy():
+            queue, scope = thread.queue, thread.slot.statements
+            # The thread may move to another queue meanwhile.
+            if thread.slot.place and scope.has_used_database and scope is thread.slot.statements:
+                self._reports[queue].used_database()
+
+    def _warn_of_hazards(self) -> None:
+        """Reports what is not thread-safe. A job may import such a module at any time."""
+        self._modules = len(sys.modules)
+        for text in thread_safety.hazards() if self._warns else ():
+            self._send(ThreadHazard(text))
 
     def _answer_while_stopping(self, inbox: Iterator[Any]) -> None:
         for message in inbox:
@@ -144,13 +219,9 @@ class Workers:
         if isinstance(message, GetStacks):
             self._send_stacks()
         elif isinstance(message, Interrupted):
-            self._unblock()
+            self._interrupt_other_threads()
         elif isinstance(message, LogFailure):
             self._failure_log.put(message)
-
-    def _unblock(self) -> None:
-        for each in self._pool.threads:
-            each.slot.unblock()
 
     def _send_stacks(self) -> None:
         self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
@@ -169,7 +240,7 @@ class Workers:
                 due = time.monotonic() + FLUSH_INTERVAL
             time.sleep(max(0.0, due - time.monotonic()))
             now = time.monotonic()
-            due = min(report.flush_if_due(now) for report in self._reports)
+            due = min(report.flush_if_due(now) for report in self._reports.values())
             events = []
             for _ in range(len(self._progress)):  # a worker may add the next one faster than we take it
                 (queue, event_id), progress = self._progress.popitem()
@@ -183,6 +254,10 @@ class Workers:
         self._progress[queue, event_id] = progress
         if self._waiting.empty():
             self._waiting.put(None)
+
+
+def _declares_thread_unsafe_job() -> bool:
+    return any(not assignment.options.thread_safe for assignment in registry.assignments().values())
 
 
 def _start_thread(name: str, work: Callable[..., None], *arguments: object) -> None:

@@ -59,6 +59,7 @@ class Options(Struct, frozen=True, kw_only=True):
     concurrency: int | None = None
     processes: int | None = None
     dedicated: bool = False
+    thread_safe: bool = True
     prefetch: int | None = None
     batch_size: int = 100
     batch_seconds: float = 1.0
@@ -136,6 +137,8 @@ class AssignQueue(_OtherOptions, frozen=True):
             ``process_queue --processes``, its product with ``concurrency`` is an upper bound, and a queue that
             declares neither may use the whole pool.
         dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.
+        thread_safe: False runs each event alone in its process, and a plain function on the main thread. Use it for
+            pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
         prefetch: How many events a consumer holds. The default is about one second of work, up to 500 events, but at
             least as many as can run at once.
         batch_size: A batch runs as soon as it has this many events, at most 10,000.
@@ -408,12 +411,13 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
     expect(name, "timeout", options.timeout, int | float | None, "seconds, such as 30, or None")
     expect(name, "batch_seconds", options.batch_seconds, int | float, "seconds, such as 1")
     expect(name, "dedicated", options.dedicated, bool, "True or False")
+    expect(name, "thread_safe", options.thread_safe, bool, "True or False")
     expect(name, "once", options.once, bool, "True or False")
     expect(name, "using", options.using, str | None, "the alias of a database")
     expect(name, "keep_results", options.keep_results, int | float | None, "seconds, such as 86400, or None")
     for option in Options.__struct_fields__:
         # Python counts True as a number, but the consumer would refuse it when it reads the declaration.
-        if isinstance(value := getattr(options, option), bool) and option not in ("dedicated", "once"):
+        if isinstance(value := getattr(options, option), bool) and option not in ("dedicated", "thread_safe", "once"):
             unit = "seconds, such as 86400" if option == "keep_results" else "a number"
             raise DeclarationError(f"queue {name!r}: {option} is {value}; give {unit}")
     if options.keep_results is not None and not options.keep_results > 0:
@@ -432,6 +436,10 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
         raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
     if options.batch_size > 10_000 or (options.concurrency or 1) > 1000 or (options.processes or 1) > 256:
         raise DeclarationError(f"queue {name!r}: batch_size is at most 10000, concurrency 1000 and processes 256")
+    if not options.thread_safe and (options.concurrency or 1) > 1:
+        raise DeclarationError(
+            f"queue {name!r}: thread_safe=False runs one job in each process; replace concurrency with processes"
+        )
     if kind.is_batch and (options.concurrency or 1) > 1:
         raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
     if kind.is_batch and options.prefetch is not None and options.prefetch < options.batch_size:

@@ -11,14 +11,19 @@ _REASONS: Final[dict[str, str]] = {
     Bottleneck.DECLARED: "as its worker declares: raise concurrency= or processes= there",
     Bottleneck.PROCESS_QUEUE: "the default of process_queue: start postroom worker instead, which sizes itself",
     Bottleneck.POOL: "which fills the pool: raise --processes or --threads",
-    Bottleneck.STARTING: "until the first has finished and has been measured: concurrency= skips that",
+    Bottleneck.STARTING: "and gets more as long as that does not slow its jobs down: concurrency= skips that",
+    Bottleneck.SLOWER: "because more have slowed its jobs down: declare what their service can take with limit= or"
+    " rate=, or set concurrency=",
+    Bottleneck.UNPROVEN: "until enough jobs have ended to know their memory: concurrency= skips that",
+    Bottleneck.THREADS: "its share of what one worker can run: start another, where cores are free",
+    Bottleneck.PROCESSES: "each in a process of its own: set processes=, or start another worker",
     Bottleneck.CEILING: "the most that postroom worker chooses: set concurrency=, or start another worker",
     Bottleneck.CORES: "which keeps all cores busy: give the worker more cores, or start one on another machine",
-    Bottleneck.MEMORY: "because memory is short: give the worker more, or set concurrency=",
-    Bottleneck.CONNECTIONS: "to leave the database to web requests: give it more connections, or set concurrency=",
-    Bottleneck.SQLITE: "because it uses SQLite, which has one writer: if it writes little, set concurrency=",
+    Bottleneck.MEMORY: "because memory is short: give the worker more, correct it with --memory, or set concurrency=",
+    Bottleneck.CONNECTIONS: "to leave the database to web requests: give it more connections, or pass --connections",
+    Bottleneck.SQLITE: "because it writes to SQLite, which has one writer: if it writes little, set concurrency=",
     Bottleneck.CONNECTION_POOL: "one for each connection in the application's pool: enlarge that pool",
-    Bottleneck.FAILURES: "because more have made them fail: declare the partner's limit with rate= or concurrency=",
+    Bottleneck.FAILURES: "because most of its jobs fail: if a partner refuses them, set rate= or limit=",
 }
 
 

@@ -1,0 +1,209 @@
+"""The budgets within which ``postroom worker`` runs jobs, whatever the number of its queues.
+
+Each running job is charged to a budget with what the jobs of its queue have been measured to use. Most of a budget is
+open to all queues. The rest is a reserve for queues that hold no slot, so that a busy or hanging queue shuts out no
+other. Queues with long jobs cannot take all of the reserve, and its last part is for urgent jobs.
+"""
+
+import math
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from .concurrency import BASE
+from .report import Bottleneck
+
+
+class Claim(IntEnum):
+    """Why a queue asks for a slot. It is the index of the limit that applies."""
+
+    GROWTH = 0
+    """The queue holds a slot already."""
+    LONG = 1
+    """It holds none, and its jobs take long."""
+    FIRST = 2
+    """It holds none, and its jobs are not known to take long."""
+    URGENT = 3
+    """Its next job is urgent, and no other urgent job of it is running."""
+
+
+class Limits(NamedTuple):
+    """How much of a resource may be in use after each ``Claim``. ``long`` counts only queues with long jobs."""
+
+    growth: float
+    long: float
+    first: float
+    urgent: float
+
+    def times(self, factor: float) -> "Limits":
+        return Limits(*(limit * factor for limit in self))
+
+
+UNLIMITED: Final = Limits(math.inf, math.inf, math.inf, math.inf)
+THREADS: Final = Limits(320, 352, 376, 384)
+"""For plain jobs. One queue at its ceiling leaves others room to grow."""
+TASKS: Final = Limits(1024, 1088, 1136, 1152)
+"""For async jobs."""
+MAX_LAG: Final = 0.15
+"""A worker whose timers are later than so many seconds cannot keep up with its jobs."""
+
+MEMORY_SHARES: Final = Limits(0.7, 0.8, 0.85, 0.9)
+"""Of the memory that is available to jobs."""
+MIN_MEMORY: Final = 10_000_000
+"""The bytes that count as available in any case, so that one job can run."""
+NEGLIGIBLE_MEMORY: Final = 1_000_000
+"""Jobs that need fewer bytes are not charged for them."""
+FIRST_JOB_MEMORY: Final = 100_000_000
+"""The bytes that a job is charged until one of its queue has ended, or a tenth of the memory if that is less."""
+UNPROVEN_MEMORY: Final = 500_000_000
+"""The bytes that must be free for each job beyond its queue's first slot and those that ``proven_slots`` covers."""
+PROOF_SECONDS: Final = 1.0
+
+CONNECTION_SHARES: Final = Limits(0.6, 0.66, 0.7, 0.75)
+"""Of a server's connections, including those of all other clients."""
+CONNECTIONS_STEP: Final = 8
+"""A worker takes one in so many of the spare connections at a time, because other workers see the same ones."""
+FEW_CONNECTIONS: Final = Limits(1, 2, 3, 4)
+"""What a worker may use before it has asked the server, or while others use more than their share."""
+LAST_SHARE: Final = 0.15
+LAST_CONNECTIONS: Final = Limits(1, 1, 1, 2)
+"""What it may use in any case, even if no more than that share of the server's connections is free."""
+POOLER_CONNECTIONS: Final = Limits(5, 5, 6, 7)
+"""A pooler does not tell its size. Three workers stay below the 20 connections of PgBouncer's default."""
+ASSUMED_CONNECTIONS: Final = Limits(15, 18, 20, 21)
+"""For a server that cannot be asked. SQLAlchemy's default pool has 15."""
+
+
+class Booking(NamedTuple):
+    """An ``amount`` that is kept free for the next job of a ``queue``."""
+
+    queue: str
+    amount: float
+    is_long: bool
+
+
+class Budget:
+    """What the running jobs are charged for one resource. If the resource ``is_shareable``, as cores are, a job may
+    start as long as any of it is left."""
+
+    def __init__(self, bottleneck: Bottleneck, limits: Limits = UNLIMITED, is_shareable: bool = False) -> None:
+        self.bottleneck = bottleneck
+        self.limits = limits
+        self.used = 0.0
+        self.used_by_long = 0.0
+        self._is_shareable = is_shareable
+        self._booking: Booking | None = None
+
+    def charge(self, amount: float, is_long: bool) -> None:
+        """Adds to what is used. A negative amount is a refund."""
+        self.used += amount
+        if is_long:
+            self.used_by_long += amount
+
+    def book(self, booking: Booking) -> None:
+        """Keeps room for a job that would otherwise never find it, because it is large or needs several budgets at
+        once, and other jobs take each bit that becomes free. A budget has one booking at a time."""
+        self._booking = booking
+
+    def cancel_booking(self, queue: str) -> None:
+        if self._booking is not None and self._booking.queue == queue:
+            self._booking = None
+
+    def room(self, cost: float, claim: Claim, queue: str = "") -> float:
+        """Returns for how many more jobs of this cost the queue's claim has room. It is negative if too many are
+        running."""
+        used = self.used if self._booking is None else self.used + self._booked(self._booking, claim, queue)
+        if claim is Claim.LONG:
+            return self._jobs(min(self.limits.long - self.used_by_long, self.limits.first - used), cost)
+        return self._jobs(self.limits[claim] - used, cost)
+
+    def _booked(self, booking: Booking, claim: Claim, queue: str) -> float:
+        if booking.queue == queue or claim is Claim.URGENT:
+            return 0.0
+        waits_for_long_jobs = booking.is_long and self.used_by_long + booking.amount > self.limits.long
+        return 0.0 if waits_for_long_jobs and claim is Claim.FIRST else booking.amount
+
+    def fair_share(self, cost: float, queues: int) -> float:
+        """Returns how many jobs of this cost a queue gets if so many queues share the budget equally."""
+        return self._jobs(self.limits.growth / queues, cost)
+
+    def _jobs(self, amount: float, cost: float) -> float:
+        if amount == math.inf:
+            return math.inf
+        if self._is_shareable:
+            return math.ceil(amount / cost - 1e-6)
+        return math.floor(amount / cost + 1e-6)
+
+
+def most_threads(allowed: int | None) -> Limits:
+    """Returns the highest limits for plain jobs, if the system allows so many threads and processes. Half of these
+    are left to the jobs' subprocesses and to other programs."""
+    if allowed is None or allowed / 2 >= THREADS.urgent:
+        return THREADS
+    return THREADS.times(max(2 * BASE, allowed / 2) / THREADS.urgent)
+
+
+def thread_limits(most: Limits, previous: Limits, running: float, running_long: float, lag: float) -> Limits:
+    """Returns the limits for plain jobs, after the worker's timer has been late by ``lag`` seconds.
+
+    On a machine that is too busy for the worker itself, further jobs only delay all others, urgent ones too. So the
+    limits fall by a quarter then, and otherwise rise by a tenth. Long jobs keep no worker busy, so they do not count.
+    """
+    if lag > MAX_LAG:
+        short = min(previous.growth, running) - running_long
+        growth = running_long + max(BASE, short * 3 / 4)
+    else:
+        growth = max(running_long + BASE, previous.growth * 1.1)
+    if growth >= most.growth:
+        return most
+    return most.times(growth / most.growth)._replace(urgent=most.urgent)
+
+
+def core_limits(cores: int, used_by_long: float) -> Limits:
+    """Returns the limits for the cores that jobs keep busy. The reserve exceeds the cores, which slows all jobs down.
+    So it is open only as far as long jobs occupy them. Short ones take turns instead."""
+    growth = cores - 0.25  # a job that computes is measured at a little under one core
+    reserve = max(1, cores // 2)
+    first = growth + min(reserve + 1, used_by_long)
+    return Limits(growth, growth + reserve, first, first + 1)
+
+
+def process_limits(cores: int) -> Limits:
+    """Returns the limits for the jobs that have a process to themselves."""
+    growth = max(BASE, 2 * cores)
+    return Limits(growth, growth + 2, growth + 3, growth + 4)
+
+
+def server_limits(running: int, running_long: int, limit: int, free: int) -> Limits:
+    """Returns how many jobs may use a server that has ``free`` of its ``limit`` connections left while ``running``
+    jobs use it, of which ``running_long`` are long. A limit of 0 means that it has refused a connection."""
+    if not limit:
+        return Limits(*(max(least, running * 3 // 4) for least in LAST_CONNECTIONS))
+    floors = LAST_CONNECTIONS
+    if free > LAST_SHARE * limit:
+        # Jobs that hang do not give their connections back when other clients need more.
+        first = running_long + 1 if free > 1.5 * LAST_SHARE * limit else 0
+        urgent = max(FEW_CONNECTIONS.urgent, running_long + 2)
+        floors = FEW_CONNECTIONS._replace(first=max(FEW_CONNECTIONS.first, first), urgent=urgent)
+    limits = []
+    for share, least in zip(CONNECTION_SHARES, floors, strict=True):
+        spare = share * limit - (limit - free)
+        change = math.ceil(spare / CONNECTIONS_STEP) if spare >= 1 else math.floor(spare / 2)
+        # Some of the running jobs may not have connected yet, so the spare connections alone are no bound.
+        most = math.floor(share * limit)
+        limits.append(max(least, min(running + change, most)))
+    return Limits(*limits)
+
+
+def given_limits(connections: int) -> Limits:
+    """Returns limits whose reserve is part of so many connections."""
+    growth = max(1, connections * 4 // 5)
+    first = min(connections, max(growth + 1, connections - 1))
+    return Limits(growth, math.ceil((growth + first) / 2), first, connections)
+
+
+def proven_slots(before: float, seconds: float, running: int) -> float:
+    """Returns for how many slots a queue's memory counts as known, after one of its ``running`` jobs has ended.
+
+    A job of ``PROOF_SECONDS`` proves one slot, and a quicker one a part of it, because it may have returned early.
+    Jobs that ran one after the other prove no more than ``BASE`` slots."""
+    return min(before + min(1.0, seconds / PROOF_SECONDS), max(BASE, 2 * running))

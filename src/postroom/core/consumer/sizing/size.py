@@ -1,0 +1,180 @@
+"""What a pool asks of its size."""
+
+# ruff: noqa: B027 - most sizes ignore most reports
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from postroom.base.databases.connections import ConnectionPool
+from postroom.base.policy.prefetch import HELD_SECONDS
+from postroom.base.policy.report import Bottleneck
+from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
+
+
+class Bounds(Struct, frozen=True):
+    """How many events of a queue may run at a time: ``each`` in one executor, and ``total`` in the pool. It runs in
+    at most ``executors`` of them. A batch counts as one event."""
+
+    executors: int
+    each: int
+    total: int
+
+
+class Place(Struct, frozen=True):
+    """An executor that accepts events of a queue, and has ``free`` more slots for it. New slots go to the place with
+    the highest ``preference``."""
+
+    executor: ExecutorProcess
+    free: int
+    preference: tuple[float, ...]
+
+
+class PoolSize(ABC):
+    """The size of one pool, which should have so many ``processes`` at present. Only a size assigns ``slots`` and
+    ``bottleneck`` to a queue. ``is_worker`` is true for ``postroom worker``, and false for ``process_queue``."""
+
+    threads: int | None = None
+    """The most threads that the synchronous workers of an executor share, or None if each queue has its own."""
+    splits_blocked_loops = True
+    """Whether an async queue that blocks the shared event loop may get another pool."""
+    yields_after = HELD_SECONDS
+    """The seconds for which a queue's events wait for a slot, before the queue is left to other consumers."""
+    is_adaptive = False
+    """Whether the pool may start executors at any time, and runs an event that is alone in one on its main thread."""
+
+    def __init__(self, processes: int, is_worker: bool) -> None:
+        self.processes = processes
+        self.is_worker = is_worker
+        self._queues: Sequence[QueueState] = ()
+        self._members: Sequence[ExecutorProcess] = ()
+        self._ceilings: dict[str, Bounds] = {}
+
+    # What follows from the declarations
+
+    @abstractmethod
+    def ceiling(self, queue: QueueDeclaration) -> Bounds:
+        """Returns the most events of the queue that can ever run at a time in a pool of this size."""
+
+    @abstractmethod
+    def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
+        """Returns what limits the queue's concurrency before anything has been measured."""
+
+    def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
+        """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.
+        Only the kinds of workers that use that pool count."""
+        threads = sum(self.ceiling(queue).each for queue in queues if pool.for_plain and not queue.kind.is_async)
+        tasks = sum(self.ceiling(queue).each for queue in queues if pool.for_async and queue.kind.is_async)
+        return min(threads, self.threads or threads) + tasks
+
+    def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
+        """Gives these queues their first slots. ``members`` is the pool's own list of its executors."""
+        self._queues = queues
+        self._members = members
+        self._ceilings = {queue.name: self.ceiling(queue.declaration) for queue in queues}
+        for queue in queues:
+            queue.slots = self._ceilings[queue.name].total
+            queue.bottleneck = self.first_bottleneck(queue.declaration)
+            queue.with_old_code = 0
+            queue.has_reserve = False
+
+    # What the dispatcher asks
+
+    def count_slots(self) -> None:
+        """Takes note of the slots that queues have taken or given up. The answers below may be stale without it."""
+
+    def bounds(self, queue: QueueState) -> Bounds:
+        """Returns how many events of the queue may run at present, if other queues leave room for them."""
+        return self._ceilings[queue.name]
+
+    def held(self, queue: QueueState) -> int:
+        """Returns how many slots the queue holds in the pool."""
+        return sum([executor.workload.slots.get(queue.name, 0) for executor in self._members])
+
+    def competes(self, queue: QueueState) -> bool:
+        """Returns whether the queue takes turns with others for its slots."""
+        return False
+
+    def free_for(self, queue: QueueState) -> int:
+        """Returns how many more slots the other queues leave to one that ``competes``. If it is negative, the queue
+        gives up so many as their events end."""
+        return self._ceilings[queue.name].total
+
+    def has_room_for(self, queue: QueueState) -> bool:
+        """Returns whether ``free_for`` is positive. The dispatcher asks this for each waiting queue, many times a
+        second."""
+        return self.free_for(queue) > 0
+
+    def recent_time(self, queue: QueueState) -> float:
+        """Returns the queue's recent run time, if that decides its turn. The dispatcher's own account of time is
+        fair only among queues that compete for the same thing."""
+        return 0.0
+
+    def places(self, queue: QueueState) -> list[Place]:
+        """Returns the executors that accept events of the queue."""
+        each = self._ceilings[queue.name].each
+        return [spread(executor, queue, each) for executor in self._members if executor.able]
+
+    def is_exclusive(self, queue: QueueState) -> bool:
+        """Returns whether the queue's events never share their executor with another, although it has threads."""
+        return False
+
+    # What the pool reports
+
+    @property
+    def needs_checks(self) -> bool:
+        """Whether ``adjust`` must be called even while no executor has events."""
+        return False
+
+    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
+        """Updates ``processes`` and the slots of the queues, and returns the queues whose prefetch may have to
+        change. The pool calls it ten times a second, and this call is late by ``lag`` seconds. ``with_old_code``
+        counts the events in other pools' executors by their queues."""
+        return []
+
+    def isolate(self, queue: QueueState) -> bool:
+        """Makes the queue exclusive from now on. Returns False if that takes a pool of its own."""
+        return False
+
+    def became_ready(self, executor: ExecutorProcess, pools: Sequence[ConnectionPool]) -> None:
+        """Notes that a member accepts events, and has these pools of database connections."""
+
+    def used_database(self, queue: QueueState) -> None:
+        """Notes that an event of the queue has used the application's database."""
+
+    def counted(self, count: ConnectionCount) -> None:
+        """Notes a member's answer to ``CountConnections``."""
+
+    def finished(self, queue: QueueState, outcome: Done | Failed) -> None:
+        """Notes the outcome of events."""
+
+    def died(self, executor: ExecutorProcess) -> None:
+        """Notes that a member has ended. Its events have not been taken back yet."""
+
+    def stop(self) -> None:
+        """Notes that the pool takes no more events with this size."""
+
+
+def declared_bounds(queue: QueueDeclaration, processes: int) -> Bounds:
+    """Returns the bounds that the queue declares, within so many processes."""
+    each = queue.concurrency or 1
+    executors = min(queue.processes or 1, processes)
+    return Bounds(executors, each, each * executors)
+
+
+def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> Place:
+    """Returns a place that is preferred if it has few slots of the queue, then many free ones, then few events."""
+    workload = executor.workload
+    return Place(executor, free, (-workload.slots.get(queue.name, 0), free, -workload.load[queue.name]))
+
+
+def declares_size(queue: QueueDeclaration) -> bool:
+    return queue.concurrency is not None or queue.processes is not None
+
+
+def is_elastic(queue: QueueDeclaration) -> bool:
+    """Returns whether ``postroom worker`` chooses the queue's concurrency: it is a job that leaves that open."""
+    return queue.is_job and not declares_size(queue) and not queue.runs_serially

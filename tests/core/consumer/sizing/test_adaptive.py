@@ -1,0 +1,348 @@
+"""``postroom worker`` sizes itself, and is good to slow jobs. The simulated machine has two cores."""
+
+import re
+import signal
+import time
+from collections import Counter
+from itertools import accumulate
+from random import Random
+
+import pytest
+
+from postroom.base.wire import headers as h
+from postroom.operate.health.bottlenecks import held_back
+
+APP = "tests.apps.sized"
+
+
+MANY = "tests.apps.kinds"
+KINDS = [f"kind{number}" for number in range(30)]
+
+
+def start(stage, *flags, app=APP):
+    return stage.fork("-m", "postroom", "worker", "--app", app, *flags)
+
+
+def backlog(stage, queue, jobs):
+    stage.publish(queue, *[{}] * jobs)
+
+
+def most_at_once(stage, since=0.0):
+    changes = [(effect["at"], step) for what, step in (("begin", 1), ("end", -1)) for effect in stage.effects(what)]
+    changes.sort()
+    running = accumulate(step for _, step in changes)
+    return max(number for (at, _), number in zip(changes, running, strict=True) if at >= since)
+
+
+def companies(stage, since=0.0):
+    """Yields the queues of the jobs that ran in one process, whenever another began there."""
+    running = {}
+    changes = [(effect, step) for what, step in (("begin", 1), ("end", -1)) for effect in stage.effects(what)]
+    for effect, step in sorted(changes, key=lambda change: (change[0]["at"], change[1])):
+        queues = running.setdefault(effect["process"], Counter())
+        queues[effect["n"]] += step
+        if step > 0 and effect["at"] >= since:
+            yield sorted(queues.elements())
+
+
+def seconds_until_start(stage, queue, urgent=False):
+    began, before = time.monotonic(), stage.ns("begin").count(queue)
+    stage.publish(queue, {}, headers={h.URGENT: True} if urgent else None)
+    stage.until(lambda: stage.ns("begin").count(queue) > before, 30)
+    return time.monotonic() - began
+
+
+def bottleneck(stage, queue):
+    return held_back(report for report in stage.broker.reports({queue: 1}, 1.0) if report.queue == queue)
+
+
+@pytest.mark.parametrize(
+    ("queue", "most", "executors", "reason"),
+    [
+        ("waits", 256, 1, "it has 256 slots, the most that postroom worker chooses: set concurrency="),
+        ("awaits", 256, 1, "it has 256 slots, the most"),
+        ("computes", 2, 2, "it has 2 slots, which keeps all cores busy"),
+        ("unsafe", 8, 8, "it has 8 slots, "),
+        ("declared", 3, 1, "it has 3 slots, as its worker declares"),
+        ("assigned", 1, 1, "it has 1 slot, as its worker declares"),
+    ],
+)
+def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, executors, reason):
+    backlog(simulated, queue, 70 if most < 5 else 6 * most + 50)
+    worker = start(simulated)
+    time.sleep(10 if most > 8 else 4)
+    assert most_at_once(simulated) == most
+    assert len(simulated.children(worker.pid)) == executors
+    assert bottleneck(simulated, queue).startswith(reason)
+
+
+def test_a_queue_does_not_crowd_a_small_service(simulated):
+    backlog(simulated, "crowds", 700)
+    start(simulated)
+    time.sleep(10)
+    settled = time.monotonic()
+    time.sleep(20)
+    assert 8 <= most_at_once(simulated, settled) <= 16
+    assert "because more have slowed its jobs down" in bottleneck(simulated, "crowds")
+
+
+def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
+    backlog(simulated, "unreliable", 600)
+    start(simulated)
+    time.sleep(9)
+    assert most_at_once(simulated) >= 64
+
+
+def test_a_hanging_queue_leaves_room_for_another(simulated):
+    simulated.publish("waits", *[{}] * 600, *[{"seconds": 100}] * 400)
+    start(simulated)
+    time.sleep(14)
+    assert len(simulated.ns("begin")) - len(simulated.ns()) == 256
+    backlog(simulated, "crowds", 8)
+    time.sleep(1.5)
+    assert simulated.ns().count("crowds") == 8
+
+
+def test_queues_take_turns_within_one_budget(simulated):
+    for kind in [*KINDS, "dedicated_kind"]:
+        simulated.publish(kind, *[{"waits": 0.5}] * 20)
+    start(simulated, "--connections", "10", app=MANY)
+    time.sleep(8)
+    assert 8 <= most_at_once(simulated) <= 10
+    assert set(simulated.ns()) == {*KINDS, "dedicated_kind"}
+
+
+def test_a_quiet_queue_does_not_wait_for_the_turns_of_all_busy_ones(simulated):
+    for kind in KINDS[1:]:
+        simulated.publish(kind, *[{"waits": 0.5}] * 5)
+    start(simulated, "--connections", "4", app=MANY)
+    time.sleep(7)
+    assert all(seconds_until_start(simulated, KINDS[0]) < 0.6 for _ in range(5))
+
+
+def test_a_large_job_gets_its_turn_among_many_small_ones(simulated):
+    start(simulated, "--memory", "1GB", app=MANY)
+    large = {"waits": 0.5, "memory": 500_000_000}
+    simulated.publish(KINDS[0], large)
+    simulated.until(simulated.ns)
+    time.sleep(1)
+    for number, kind in enumerate(KINDS[1:15]):
+        simulated.publish(kind, *[{"waits": 0.5 + number / 30, "memory": 80_000_000}] * 20)
+    time.sleep(4)
+    simulated.publish(KINDS[0], large)
+    time.sleep(4)
+    assert simulated.ns().count(KINDS[0]) == 2
+
+
+def test_the_reserve_goes_to_short_jobs_and_its_last_slot_to_an_urgent_one(simulated):
+    start(simulated, "--connections", "20", app=MANY)
+    for kind in KINDS[2:]:
+        simulated.publish(kind, {"waits": 6})
+    simulated.until(lambda: len(simulated.ns()) == len(KINDS) - 2)
+    known = time.monotonic()
+    for kind in KINDS[2:]:
+        simulated.publish(kind, *[{"waits": 200}] * 3)
+    time.sleep(2)
+    assert most_at_once(simulated, known) == 18
+    assert seconds_until_start(simulated, KINDS[0]) < 0.5
+    simulated.publish(KINDS[0], {"waits": 200})
+    time.sleep(1)
+    assert seconds_until_start(simulated, KINDS[1], urgent=True) < 0.5
+    assert seconds_until_start(simulated, KINDS[2], urgent=True) < 0.5, "its own queue has a backlog"
+    assert most_at_once(simulated) == 20
+
+
+def test_jobs_that_compute_run_alone_on_the_main_thread(simulated):
+    for kind in KINDS[:4]:
+        simulated.publish(kind, *[{"computes": 0.3}] * 40)
+    start(simulated, app=MANY)
+    time.sleep(4)
+    settled = time.monotonic()
+    simulated.publish(KINDS[4], *[{"waits": 0.5}] * 30)
+    time.sleep(4)
+    assert simulated.ns().count(KINDS[4]) == 30
+    assert all(len(queues) == 1 or set(queues) == {KINDS[4]} for queues in companies(simulated, settled))
+    computing = [each for each in simulated.effects("begin") if each["at"] > settled and each["n"] != KINDS[4]]
+    assert {each["n"] for each in computing} == set(KINDS[:4])
+    assert all(each["is_main"] for each in computing)
+
+
+def test_long_computations_leave_a_process_to_a_short_one(simulated):
+    start(simulated, app=MANY)
+    simulated.publish(KINDS[0], {"computes": 0.5})
+    simulated.until(simulated.ns)
+    simulated.publish(KINDS[1], *[{"computes": 100}] * 5)
+    time.sleep(6)
+    assert most_at_once(simulated) == 2
+    assert seconds_until_start(simulated, KINDS[0]) < 1
+    assert all(len(queues) == 1 for queues in companies(simulated))
+
+
+def test_a_lone_job_gets_the_main_thread(simulated):
+    start(simulated)
+    for queue in ("waits", "declared", "waits"):
+        seconds_until_start(simulated, queue)
+        time.sleep(2)
+    assert [each["is_main"] for each in simulated.effects("begin")] == [True] * 3
+
+
+@pytest.mark.parametrize("flags", [("worker",), ("worker", "--threads", "4"), ("process_queue", "--all")])
+def test_a_job_that_is_not_thread_safe_never_has_company(simulated, flags):
+    for queue in ("unsafe", "waits", "declared"):
+        backlog(simulated, queue, 6)
+    simulated.fork("-m", "postroom", *flags, "--app", APP)
+    simulated.until(lambda: len(simulated.ns()) == 18)
+    assert all(queues == ["unsafe"] for queues in companies(simulated) if "unsafe" in queues)
+    assert all(each["is_main"] for each in simulated.effects("begin") if each["n"] == "unsafe")
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
+def test_any_mix_of_jobs_ends_within_the_budgets(simulated, seed):
+    chance = Random(seed)
+    kernel = simulated.machine.kernel
+    kernel.memory = chance.choice([600_000_000, 2_000_000_000, 16_000_000_000])
+    connections = chance.choice([1, 3, 10, 100])
+    start(simulated, "--connections", str(connections), app=MANY)
+    jobs = 0
+    for kind in [*chance.sample(KINDS, 10), "unsafe_kind"]:
+        call = {
+            "waits": chance.choice([0, 0.01, 0.5, 6]),
+            "computes": chance.choice([0, 0, 0.005, 0.2]),
+            "memory": chance.choice([0, 0, 40_000_000]),
+        }
+        number = chance.choice([1, 5, 20])
+        simulated.publish(kind, *[call] * number)
+        jobs += number
+        time.sleep(chance.choice([0, 0.3, 2]))
+    deadline = time.monotonic() + 900
+    while len(simulated.ns()) < jobs:
+        assert time.monotonic() < deadline
+        for _ in range(10):
+            time.sleep(0.1)
+            assert kernel.available_memory() > 0
+    assert len(simulated.ns("begin")) == jobs
+    assert most_at_once(simulated) <= connections
+    assert all(queues == ["unsafe_kind"] for queues in companies(simulated) if "unsafe_kind" in queues)
+
+
+def test_it_logs_what_it_has_found(simulated):
+    start(simulated, "--memory", "1GB", "--connections", "12")
+    simulated.until(lambda: "this worker has" in simulated.log())
+    assert re.search(r"has 2 cores, 8\d\d MB free and 12 database connections", simulated.log())
+
+
+def test_process_queue_still_runs_one_job_at_a_time(simulated):
+    backlog(simulated, "waits", 20)
+    simulated.consumer("--all", app=APP)
+    time.sleep(4)
+    assert most_at_once(simulated) == 1
+    assert "start postroom worker instead" in bottleneck(simulated, "waits")
+
+
+def test_flags_give_it_a_fixed_size(simulated):
+    backlog(simulated, "waits", 100)
+    start(simulated, "--processes", "1", "--threads", "5")
+    time.sleep(4)
+    assert most_at_once(simulated) == 5
+    assert "raise --processes or --threads" in bottleneck(simulated, "waits")
+
+
+def test_an_idle_process_is_released(simulated):
+    backlog(simulated, "computes", 30)
+    worker = start(simulated)
+    simulated.until(lambda: len(simulated.ns()) == 30)
+    assert len(simulated.children(worker.pid)) == 2
+    time.sleep(75)
+    assert len(simulated.children(worker.pid)) == 1
+    assert bottleneck(simulated, "computes") == ""
+
+
+def test_after_a_reload_new_jobs_do_not_wait_for_those_of_the_old_code(simulated):
+    simulated.publish("waits", *[{"seconds": 200}] * 8)
+    worker = start(simulated)
+    simulated.until(lambda: len(simulated.ns("begin")) == 8)
+    worker.send_signal(signal.SIGHUP)
+    time.sleep(3)
+    backlog(simulated, "waits", 40)
+    time.sleep(6)
+    assert len(simulated.ns()) == 40
+
+
+@pytest.mark.parametrize("quick_jobs", [0, 20])
+def test_large_jobs_stay_within_the_memory(simulated, quick_jobs):
+    kernel = simulated.machine.kernel
+    kernel.memory = 1_500_000_000
+    simulated.publish("large", *[{"size": 0, "seconds": 0}] * quick_jobs)
+    backlog(simulated, "large", 100)
+    start(simulated)
+    for _ in range(200):
+        time.sleep(0.1)
+        assert kernel.available_memory() > 0
+    assert most_at_once(simulated) == 3
+    assert "memory is short" in bottleneck(simulated, "large")
+
+
+def test_it_backs_off_from_a_partner_that_refuses_concurrent_calls(simulated):
+    backlog(simulated, "throttled", 600)
+    start(simulated)
+    simulated.until(lambda: simulated.empty("throttled"), 200)
+    errors = [effect["error"] for effect in simulated.effects("end")]
+    assert errors.count("") == 600
+    assert errors.count("ConnectionError") < 750, "without a backoff, each slot is refused 20 times a second"
+
+
+def test_a_job_that_hangs_does_not_restart_its_neighbour(simulated):
+    simulated.publish("waits", {"seconds": 60})
+    (hanging,) = simulated.publish("hangs", {})
+    start(simulated)
+    time.sleep(15)
+    simulated.publish("declared", {})
+    time.sleep(3)
+    assert simulated.ns() == ["declared"], "other jobs go on in a new executor"
+    time.sleep(50)
+    assert simulated.ns("begin").count("waits") == 1
+    assert simulated.effects("end")[-1]["error"] == ""
+    assert simulated.reasons("hangs").keys() == {hanging}
+
+
+def test_two_jobs_that_hang_do_not_wait_for_each_other(simulated):
+    backlog(simulated, "hangs", 2)
+    start(simulated)
+    time.sleep(15)
+    assert len(simulated.dead("hangs")) == 2
+
+
+@pytest.mark.parametrize(("queue", "error"), [("waits", "ShuttingDown"), ("awaits", "CancelledError")])
+def test_a_deploy_interrupts_a_job_after_25_seconds_and_counts_no_attempt(simulated, queue, error):
+    simulated.publish(queue, {"seconds": 100})
+    worker = start(simulated)
+    simulated.until(lambda: simulated.ns("begin"))
+    stopped = time.monotonic()
+    assert simulated.stop(worker) == 0
+    (ending,) = simulated.effects("end")
+    assert (ending["error"], round(ending["at"] - stopped)) == (error, 25)
+    start(simulated)
+    time.sleep(3)
+    assert [effect["attempt"] for effect in simulated.effects("begin")] == [1, 1]
+
+
+def test_a_shutdown_names_a_job_that_could_not_clean_up(simulated):
+    simulated.publish("waits", {"seconds": 5})  # it takes the main thread, on which even a sleep is interrupted
+    worker = start(simulated)
+    simulated.until(lambda: simulated.ns("begin"))
+    (event,) = simulated.publish("blocked", {})
+    simulated.until(lambda: "blocked" in simulated.ns("begin"))
+    assert simulated.stop(worker) == 0
+    assert f"blocked in a call: blocked {event}" in simulated.log()
+    assert simulated.broker.figures("blocked").ready == 1
+
+
+def test_a_full_pool_leaves_other_queues_to_another_consumer(simulated):
+    simulated.publish("waits", {"seconds": 100})
+    start(simulated, "--processes", "1", "--threads", "1")
+    simulated.until(lambda: simulated.ns("begin"))
+    backlog(simulated, "declared", 6)
+    time.sleep(2)
+    start(simulated)
+    time.sleep(8)
+    assert simulated.ns() == ["declared"] * 6
