@@ -7,7 +7,7 @@ peers when they are started as their quick starts say.
 threads as our ceiling, or a process for each core if the job computes. Ours is measured from the tenth second on.
 Theirs is measured from the third, because their size is fixed.
 
-Rows without tuned peers compare ``postroom worker`` with its own fixed sizes. Memory is the largest PSS of all of a
+The mixed row compares ``postroom worker`` with its own fixed sizes instead. Memory is the largest PSS of all of a
 system's processes.
 """
 
@@ -80,7 +80,7 @@ class Load(Struct, kw_only=True):
 ROWS = {
     "waits": Load(calls=["waits"], goal=3.0, fastest=CEILING, tuned=TUNED_FOR_WAITING),
     "brief": Load(calls=["brief"], goal=3.0, fastest=CEILING / 0.05, longest=0.05, tuned=TUNED_FOR_WAITING),
-    "awaits": Load(calls=["awaits"], goal=5.0, fastest=CEILING, sizes=[(2, 128)]),
+    "awaits": Load(calls=["awaits"], goal=3.0, fastest=CEILING),
     "computes": Load(
         calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=3
     ),

@@ -24,6 +24,8 @@ LONG_COMPUTATION: Final = 0.03
 """The CPU seconds from which such a job gets a process to itself. Shorter ones would spend their time on turns."""
 TINY_JOB: Final = 0.0005
 """A job that takes fewer seconds waits for nothing, however idle the consumer leaves its thread."""
+BACKLOG_RATE: Final = 50
+"""The jobs a second from which a queue counts as having a backlog, even if none waits."""
 BACKLOG_SECONDS: Final = 1.0
 """How long a queue counts as having a backlog after it was last seen with one."""
 DATABASE_REPORT_DELAY: Final = 2.0
@@ -93,6 +95,7 @@ class QueueProfile:
         self._recent_time = 0.0
         self._finished_at = 0.0
         self._backlog_at = -math.inf
+        self._ended_since_measured = 0
         self._elapsed = 0.0  # this and the next three are decaying sums of a ``Usage``
         self._seconds = 0.0
         self._cpu_seconds = 0.0
@@ -120,8 +123,10 @@ class QueueProfile:
         self._longest = usage.longest
         self._longest_ever = max(self._longest_ever, usage.longest)
         self.rule.tick(now, time.time(), usage.running)
-        if usage.seconds and self.queue.waiting:
+        # Short jobs do not wait here, because they are sent ahead.
+        if (usage.seconds and self.queue.waiting) or self._ended_since_measured >= BACKLOG_RATE * interval:
             self._backlog_at = now
+        self._ended_since_measured = 0
         # The averages span several jobs, because one may first wait and then compute.
         kept = math.exp(-interval / max(2.0, 2 * (self.queue.timing.tally.mean or 0.0)))
         if usage.running:
@@ -143,6 +148,7 @@ class QueueProfile:
             return
         jobs = len(outcome.places)
         self.has_ended = True
+        self._ended_since_measured += jobs
         self.proven_slots = budgets.proven_slots(self.proven_slots, outcome.seconds, self.held)
         if self.adapts:
             if self.held >= self.rule.slots(now):
