@@ -1,7 +1,7 @@
 """``postroom worker`` without options runs 200 kinds of jobs beside a Django site, and must harm nobody.
 
-Every kind has a backlog all the time. The jobs wait, compute, run subprocesses, or call a slow or a refusing partner,
-or one that begins to hang. Half of them use the database, which is also the broker. Meanwhile:
+The jobs wait, compute, run subprocesses, or call a slow or a refusing partner, or one that begins to hang.
+Half of them use the database, which is also the broker. Meanwhile:
 
 - no web request is refused, or waits a second for a connection;
 - an urgent job starts within two seconds;
@@ -10,6 +10,9 @@ or one that begins to hang. Half of them use the database, which is also the bro
 
 The rows have one or three workers. They use PostgreSQL with its default of 100 connections, directly or behind
 PgBouncer in transaction mode, with its defaults of 20 connections to the server and 100 clients.
+
+One worker has a backlog of every kind all the time. Three workers share this machine, and each takes all its cores
+for its own. So they have a backlog only of the kinds that the database or a partner limits. The others keep arriving.
 """
 
 import json
@@ -87,7 +90,8 @@ def _play(result: Result, row: str, seconds: float) -> None:
         count_connections = stack.enter_context(_counting_connections(entrance))
 
         # The backlog bypasses the pooler, so that the load does not depend on how the workers treat it.
-        backlog = here.start("-m", APP, log="backlog", **_environment(database, server, partners))
+        paced = "1" if ROWS[row].workers > 1 else ""
+        backlog = here.start("-m", APP, log="backlog", PACED=paced, **_environment(database, server, partners))
         eventually(lambda: here.effects("backlog") or backlog.poll() is not None, here.log, STARTING)
         assert backlog.poll() is None, here.log()
         environment = _environment(database, entrance, partners)
@@ -193,15 +197,17 @@ def _check_failures(result: Result, row: str, here: Scene) -> None:
 
 
 def _check_turns(result: Result, row: str, here: Scene, watched: Watched) -> None:
-    """A kind is shut out if it starts no job for half of the run. A kind that calls the hanging partner may be
-    waiting for its own jobs, so it only has to start one at any time."""
+    """A kind is shut out if it starts no job for half of the run. Two sorts only have to start one at any time.
+    Those that call the hanging partner may be waiting for their own jobs. And behind the pooler, a hundred kinds take
+    turns in six slots, so one round of them takes about that long."""
     starts = defaultdict(list)
     for name, at in map(str.split, here.effects("starts")):
         if float(at) <= watched.ended:
             starts[name].append(float(at))
     pauses = {}
     for kind in KINDS:
-        if not (kind.hangs and starts[kind.name]):
+        once_is_enough = kind.hangs or (ROWS[row].pooled and kind.uses_database)
+        if not (once_is_enough and starts[kind.name]):
             times = [watched.began, *sorted(starts[kind.name]), watched.ended]
             pauses[kind.name] = max(later - earlier for earlier, later in pairwise(times))
     shut_out = [name for name, pause in pauses.items() if pause > (watched.ended - watched.began) / 2]

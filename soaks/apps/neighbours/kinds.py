@@ -37,6 +37,11 @@ class Kind(Struct, frozen=True):
         return self.work in ("call_hanging", "call_refusing")
 
     @property
+    def saturates_cores(self) -> bool:
+        """Whether only the machine's cores limit how many of its jobs end in a second."""
+        return self.work.startswith("compute") or (self.work.startswith("wait") and not self.uses_database)
+
+    @property
     def backlog(self) -> int:
         """How many calls are kept waiting. Those of a partner are enough to fill every thread of three workers."""
         return 400 if self.work.startswith("call_") else 100

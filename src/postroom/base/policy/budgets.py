@@ -64,9 +64,11 @@ CONNECTIONS_STEP: Final = 8
 """A worker takes one in so many of the spare connections at a time, because other workers see the same ones."""
 FEW_CONNECTIONS: Final = Limits(1, 2, 3, 4)
 """What a worker may use before it has asked the server, or while others use more than their share."""
-LAST_SHARE: Final = 0.15
 LAST_CONNECTIONS: Final = Limits(1, 1, 1, 2)
-"""What it may use in any case, even if no more than that share of the server's connections is free."""
+"""What it may use in any case."""
+SHORT_JOBS_SHARE: Final = 0.22
+URGENT_JOBS_SHARE: Final = 0.15
+"""While a larger share of the connections is free, a short or an urgent job gets one beside all long jobs."""
 POOLER_CONNECTIONS: Final = Limits(5, 5, 6, 7)
 """A pooler does not tell its size. Three workers stay below the 20 connections of PgBouncer's default."""
 ASSUMED_CONNECTIONS: Final = Limits(15, 18, 20, 21)
@@ -178,12 +180,7 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Lim
     jobs use it, of which ``running_long`` are long. A limit of 0 means that it has refused a connection."""
     if not limit:
         return Limits(*(max(least, running * 3 // 4) for least in LAST_CONNECTIONS))
-    floors = LAST_CONNECTIONS
-    if free > LAST_SHARE * limit:
-        # Jobs that hang do not give their connections back when other clients need more.
-        first = running_long + 1 if free > 1.5 * LAST_SHARE * limit else 0
-        urgent = max(FEW_CONNECTIONS.urgent, running_long + 2)
-        floors = FEW_CONNECTIONS._replace(first=max(FEW_CONNECTIONS.first, first), urgent=urgent)
+    floors = _least_connections(running_long, free / limit)
     limits = []
     for share, least in zip(CONNECTION_SHARES, floors, strict=True):
         spare = share * limit - (limit - free)
@@ -192,6 +189,16 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Lim
         most = math.floor(share * limit)
         limits.append(max(least, min(running + change, most)))
     return Limits(*limits)
+
+
+def _least_connections(running_long: int, free_share: float) -> Limits:
+    """Jobs that hang do not give their connections back when other clients need more. So the reserve lies on top."""
+    if free_share <= URGENT_JOBS_SHARE:
+        return LAST_CONNECTIONS
+    least = FEW_CONNECTIONS._replace(urgent=max(FEW_CONNECTIONS.urgent, running_long + 2))
+    if free_share <= SHORT_JOBS_SHARE:
+        return least
+    return least._replace(first=max(FEW_CONNECTIONS.first, running_long + 1))
 
 
 def given_limits(connections: int) -> Limits:
