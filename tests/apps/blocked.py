@@ -153,6 +153,12 @@ assign_queue(Queue("blocked_briefly", str, max_attempts=1), timeout=2, concurren
 assign_queue(Queue("blocked_alone", str, max_attempts=1), timeout=0.5, dedicated=True)(block)
 
 
+@assign_queue(Queue("forgetful", str, max_attempts=1), timeout=0.5, concurrency=2)
+def forgetful(event: str) -> None:
+    """The exception arrives while Python finalizes the socket, which drops it."""
+    socket.create_connection(silent()).recv(1)
+
+
 @assign_queue(Queue("careful", str, max_attempts=1), timeout=0.5)
 def careful(step: str) -> None:
     """Has a socket and children that an interruption must not touch."""

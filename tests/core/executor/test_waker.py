@@ -106,3 +106,11 @@ def test_a_timeout_interrupts_a_blocked_step_of_an_async_flow(stage: Stage) -> N
     consumer = stage.consumer("--queue", "blocked_flow", app=APP)
     assert_interrupted(stage, ["recv", "system"], "TimeLimitReached")
     assert stage.stop(consumer) == 0
+
+
+@pytest.mark.slow
+def test_a_job_that_misses_the_exception_does_not_succeed_with_the_empty_answer(stage: Stage) -> None:
+    stage.publish("forgetful", "first", "second")
+    stage.consumer("--queue", "forgetful", app=APP)
+    stage.until(lambda: stage.empty("forgetful"))
+    assert ["TimeLimitReached" in reason for reason in stage.reasons("forgetful").values()] == [True, True]

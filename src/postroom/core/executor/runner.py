@@ -9,7 +9,7 @@ from collections.abc import Callable, Container
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
-from threading import Event
+from threading import Event, get_ident
 from typing import Any, NoReturn
 
 from postroom.base.policy.verdict import FailureKind, is_acknowledged, why_newer
@@ -34,6 +34,7 @@ from postroom.errors import StepFailed, Unsupported
 
 from .failure import Expired, Undecodable, failure
 from .protocol import Failed, Item
+from .slot import interrupted
 
 _CAUSES = {
     FailureKind.DROP: Cause.DROPPED,
@@ -292,6 +293,8 @@ def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
         finally:
             if _forks != forks:
                 _end(sys.exception())
+        if interrupted and (slot := interrupted.get(get_ident())) is not None:
+            slot.raise_if_misled()
         if returned is not None:
             _refuse_what_never_ran(returned)
         return returned

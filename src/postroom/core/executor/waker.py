@@ -66,12 +66,19 @@ class Waker:
         self._lock = threading.RLock()
         self._is_pending = True
         self._is_over = False
+        self._has_cut_call = False  # it has made a call return, and the exception has not arrived since
         self._changed = time.monotonic()  # when the exception became pending, or was raised
         self._trees: dict[int, set[Process]] = {}  # each child of the event with its descendants, by the child's id
         self._spared: set[int] = set()  # the children that end only if the worker waits for them
         self._ending: set[Process] = set()
         with suppress(RuntimeError):  # no thread can start, so a blocked worker is killed at its hard limit
             threads.start(self._watch, "postroom-waker")
+
+    @property
+    def has_misled_worker(self) -> bool:
+        """Whether the worker has gone on after a call that was made to return. Python drops an exception that
+        arrives in a finalizer, such as that of a temporary socket."""
+        return self._has_cut_call
 
     def expect(self) -> None:
         """Notes that another exception is on its way to the worker."""
@@ -84,6 +91,7 @@ class Waker:
             if self._is_pending and not self._is_over:
                 self._note_children(_waited_for(self._frames()))
                 self._changed, self._is_pending = time.monotonic(), False
+                self._has_cut_call = False
 
     def finish(self) -> None:
         """Ends the children of an event that has ended, and waits for that. So they cannot overlap with its retry."""
@@ -127,6 +135,8 @@ class Waker:
             ]
             if self._is_pending and ((children and pipes) or self._may_disconnect(wait, frames)):
                 self._disconnect(wait, frames, after_unlocking)
+            if self._is_pending and children:
+                self._has_cut_call = True
             self._ending = {process for pid in children for process in self._trees[pid]}
             return self._ending
 
@@ -164,6 +174,7 @@ class Waker:
         read, and what is sent to it is discarded. The signal has Python repeat the call with the replacement."""
         if wait_of(self._native_id) != wait:
             return
+        self._has_cut_call = True
         _raise_at_end_of_tls(frames)
         ours, replacement = socket.socketpair()
         after_unlocking.enter_context(ours)
