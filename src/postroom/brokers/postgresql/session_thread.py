@@ -3,12 +3,14 @@ Between turns it waits for a command from the loop, a notification, or the next 
 other processes' changes."""
 
 import asyncio
+import heapq
 import logging
 import math
 import random
 import time
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 import psycopg
@@ -49,6 +51,8 @@ PASS_ON_INTERVAL: Final = 0.05
 """The minimum seconds between two notifications that pass events on to other sessions."""
 RESUME_INTERVAL: Final = 1.0
 """Seconds between two attempts to settle the events whose rows another transaction has locked."""
+MAX_ROUNDS: Final = 8
+"""The most rounds of queues with lines between two turns."""
 PROMOTE_BATCH_SIZE: Final = 500
 OVERDUE: Final = 10.0
 """Searches for due events normally go back only this many seconds. Once in this interval a search covers all events,
@@ -122,12 +126,13 @@ class PostgreSQLThread(SessionThread):
             self._poll_at = min(self._poll_at, self._next_poll(self._busy_at))
 
     def _run_rounds(self, connection: Connection, until: float) -> None:
-        """Runs a round for each queue with lines whose round is due by the monotonic time ``until``."""
-        for keyed in self.keyed.values():
-            if keyed.due <= until:
-                self._set_deadline(connection)
-                if deliveries := keyed.run():
-                    self._post(self._session.arrived, deliveries)
+        """Runs a round for the queues with lines whose round is due by the monotonic time ``until``. Of many, only
+        those that have waited longest get one, so that the plain queues have their turn in between."""
+        due = [keyed for keyed in self.keyed.values() if keyed.due <= until]
+        for keyed in heapq.nsmallest(MAX_ROUNDS, due, key=attrgetter("due")):
+            self._set_deadline(connection)
+            if deliveries := keyed.run():
+                self._post(self._session.arrived, deliveries)
 
     def _new_turn(self, connection: Connection) -> Turn:
         return Turn(connection, self._id, self._epoch, self._subscriptions, self._in_hand, self.keyed)
