@@ -35,6 +35,14 @@ def moves(name: str) -> None:
     note_end(name)
 
 
+@job("delegates")
+def delegates() -> None:
+    helper = threading.Thread(target=os.chdir, args=(FOLDER,))
+    helper.start()
+    helper.join()
+    note_end("delegates")
+
+
 @job("alarms")
 def alarms(name: str) -> None:
     signal.signal(signal.SIGALRM, signal.SIG_IGN)

@@ -104,7 +104,7 @@ def memory(text: str) -> int:
     """Parses a size of at least 50 MB, below which no Python process runs a job. Returns bytes."""
     size = size_in_bytes(text)
     if size is None or size < 50_000_000:
-        raise argparse.ArgumentTypeError("give at least 50MB, as in 512MB or 2GB")
+        raise argparse.ArgumentTypeError("give a size in MB or GB, such as 512MB or 2GB, and at least 50MB")
     return size
 
 

@@ -38,7 +38,8 @@ def add_arguments(parser: Any) -> None:
         "--connections",
         metavar="N",
         type=positive,
-        help="how many jobs may use the application's database at a time; by default a share of what it has free",
+        help="how many jobs may use the application's database at a time; by default a share of what it has free. "
+        "Each process may hold a few more connections, for the broker and a spare",
     )
 
 

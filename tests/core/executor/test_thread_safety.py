@@ -52,15 +52,14 @@ def test_a_job_that_sets_a_signal_handler_gets_a_main_thread(stage):
 
 
 @pytest.mark.slow
-def test_pyplot_and_a_handler_of_sigalrm_are_named_once(stage):
+def test_what_cannot_be_isolated_is_named_once(stage):
     start(stage, WITH_ALARM="1")
-    for number in range(3):
-        stage.publish("draws", {})
+    for number, queue in enumerate(["draws", "draws", "delegates"]):
+        stage.publish(queue, {})
         stage.until(lambda number=number: len(stage.ns()) > number)
-    warnings = [line for line in stage.log().splitlines() if "thread_safe=False" in line]
-    assert len(warnings) == 2
-    assert "SIGALRM" in warnings[0]
-    assert "matplotlib.pyplot" in warnings[1]
+    stage.until(lambda: "os.chdir" in stage.log())
+    warnings = "".join(line for line in stage.log().splitlines() if "thread_safe=False" in line)
+    assert [warnings.count(name) for name in ("SIGALRM", "matplotlib.pyplot", "os.chdir")] == [1, 1, 1]
 
 
 @pytest.mark.usefixtures("own_registry")

@@ -53,7 +53,7 @@ MIN_MEMORY: Final = 10_000_000
 NEGLIGIBLE_MEMORY: Final = 1_000_000
 """Jobs that need fewer bytes are not charged for them."""
 FIRST_JOB_MEMORY: Final = 100_000_000
-"""The bytes that a job is charged until one of its queue has ended, or a tenth of the memory if that is less."""
+"""The bytes that a job is charged until one of its queue has ended or run long, but at most a tenth of the memory."""
 UNPROVEN_MEMORY: Final = 500_000_000
 """The bytes that must be free for each job beyond its queue's first slot and those that ``proven_slots`` covers."""
 PROOF_SECONDS: Final = 1.0

@@ -166,7 +166,9 @@ class Placement:
 
     def _own_size(self, queue: QueueDeclaration) -> PoolSize:
         """Returns the size of a pool that has only this queue."""
-        if self._flags.adapts and is_elastic(queue) and queue.name not in self._need_main_thread:
+        # Under a fixed size, only a dedicated queue has asked for processes beside it.
+        may_grow = self._flags.adapts and (self._shared_size is None or queue.dedicated)
+        if may_grow and is_elastic(queue) and queue.name not in self._need_main_thread:
             return AdaptiveSize([queue], self._resources)
         return DeclaredSize(queue.processes or 1, self._flags.adapts)
 

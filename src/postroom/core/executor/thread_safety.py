@@ -19,6 +19,10 @@ ALARM: Final = (
     "the application handles SIGALRM, whose handler runs on the main thread. Jobs run on threads, so the signal.alarm"
     f" of one may fail another, or end their process. {_ADVICE}"
 )
+STRAY_CHDIR: Final = (
+    "a thread that a job has started calls os.chdir, which changes the working directory of the other jobs in its"
+    f" process too. {_ADVICE}"
+)
 
 
 class ProcessIsShared(BaseException):
@@ -40,9 +44,13 @@ class WorkingDirectory:
     """Keeps the workers of these ``queues`` from changing the working directory under other events.
 
     ``claim_process`` is called with the worker's queue before the change. It returns whether the worker has the
-    process to itself from then on. If it has not, ``os.chdir`` raises ``ProcessIsShared`` and changes nothing."""
+    process to itself from then on. If it has not, ``os.chdir`` raises ``ProcessIsShared`` and changes nothing. A
+    thread that belongs to no known event is not stopped, and ``warn`` is called instead."""
 
-    def __init__(self, queues: Container[str], claim_process: Callable[[str], bool]) -> None:
+    def __init__(
+        self, queues: Container[str], claim_process: Callable[[str], bool], warn: Callable[[str], None]
+    ) -> None:
+        self._warn = warn
         self._queues = queues
         self._claim_process = claim_process
         self._pid = os.getpid()
@@ -60,10 +68,13 @@ class WorkingDirectory:
         add_audit_hook(hook)
 
     def _before_change(self, target: Any) -> None:
-        attempt = running.get()
-        if attempt is None or attempt.queue not in self._queues:
+        if os.getpid() != self._pid or target is self._original or not _is_other_directory(target):
             return
-        if os.getpid() != self._pid or not _is_other_directory(target):
+        attempt = running.get()
+        if attempt is None:
+            self._warn(STRAY_CHDIR)
+            return
+        if attempt.queue not in self._queues:
             return
         if not self._claim_process(attempt.queue):
             raise ProcessIsShared("os.chdir would change the working directory of other jobs too")
@@ -73,10 +84,10 @@ class WorkingDirectory:
 
     def restore(self) -> None:
         """Undoes the changes of the event that has just ended."""
-        original, self._original = self._original, None
-        if original is not None:
+        if self._original is not None:
             with suppress(OSError):
-                os.chdir(original)
+                os.chdir(self._original)
+            self._original = None
 
 
 def add_audit_hook(hook: Callable[[str, tuple[Any, ...]], None]) -> None:

@@ -64,7 +64,7 @@ class Workers:
         self._pool = ThreadPool(scoreboard, serve.threads, self._main)
         # Celery's tasks stay in the kind of pool that the application has chosen.
         self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.process_pool}
-        self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process)
+        self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process, self._warn)
         self._intake = threading.Lock()
         self._accepts_events = True
         self._exclusive: set[str] = set()  # the queues that never share this process
@@ -91,7 +91,7 @@ class Workers:
                 self._async_slots = self._async_slots or async_worker.Slots(scoreboard, loop)
                 self._queues[runner.name] = async_worker.WorkerTasks(report, self._async_slots, loop)
             else:
-                self._queues[runner.name] = QueueThreads(report, self._pool, thread, self._directory.restore)
+                self._queues[runner.name] = QueueThreads(report, self._pool, thread, self._after_event)
 
     def start(self) -> None:
         _start_thread("postroom-report", self._report)
@@ -179,6 +179,9 @@ class Workers:
                 queue.put(work)
             else:
                 queue.put(work.items, work.slots)
+
+    def _after_event(self) -> None:
+        self._directory.restore()
         if self._warns and len(sys.modules) != self._modules:
             self._warn_of_hazards()
 
@@ -207,7 +210,11 @@ class Workers:
     def _warn_of_hazards(self) -> None:
         """Reports what is not thread-safe. A job may import such a module at any time."""
         self._modules = len(sys.modules)
-        for text in thread_safety.hazards() if self._warns else ():
+        for text in thread_safety.hazards():
+            self._warn(text)
+
+    def _warn(self, text: str) -> None:
+        if self._warns:
             self._send(ThreadHazard(text))
 
     def _answer_while_stopping(self, inbox: Iterator[Any]) -> None:

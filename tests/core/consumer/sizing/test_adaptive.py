@@ -86,6 +86,7 @@ def test_a_queue_does_not_crowd_a_small_service(simulated):
     assert "because more have slowed its jobs down" in bottleneck(simulated, "crowds")
 
 
+@pytest.mark.medium
 def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
     backlog(simulated, "unreliable", 600)
     start(simulated)
@@ -93,6 +94,7 @@ def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
     assert most_at_once(simulated) >= 64
 
 
+@pytest.mark.medium
 def test_a_hanging_queue_leaves_room_for_another(simulated):
     simulated.publish("waits", *[{}] * 600, *[{"seconds": 100}] * 400)
     start(simulated)
@@ -101,6 +103,14 @@ def test_a_hanging_queue_leaves_room_for_another(simulated):
     backlog(simulated, "crowds", 8)
     time.sleep(1.5)
     assert simulated.ns().count("crowds") == 8
+
+
+def test_many_hanging_queues_do_not_fill_a_small_container_with_what_they_might_need(simulated):
+    for kind in KINDS[1:13]:
+        simulated.publish(kind, {"waits": 200})
+    start(simulated, "--memory", "512MB", "--connections", "100", app=MANY)
+    time.sleep(13)
+    assert seconds_until_start(simulated, KINDS[0]) < 0.5
 
 
 def test_queues_take_turns_within_one_budget(simulated):
@@ -112,6 +122,7 @@ def test_queues_take_turns_within_one_budget(simulated):
     assert set(simulated.ns()) == {*KINDS, "dedicated_kind"}
 
 
+@pytest.mark.medium
 def test_a_quiet_queue_does_not_wait_for_the_turns_of_all_busy_ones(simulated):
     for kind in KINDS[1:]:
         simulated.publish(kind, *[{"waits": 0.5}] * 5)
@@ -228,7 +239,7 @@ def test_any_mix_of_jobs_ends_within_the_budgets(simulated, seed):
 def test_it_logs_what_it_has_found(simulated):
     start(simulated, "--memory", "1GB", "--connections", "12")
     simulated.until(lambda: "this worker has" in simulated.log())
-    assert re.search(r"has 2 cores, 8\d\d MB free and 12 database connections", simulated.log())
+    assert re.search(r"has 2 cores, 8\d\d MB free and database connections for 12 jobs", simulated.log())
 
 
 def test_process_queue_still_runs_one_job_at_a_time(simulated):
@@ -282,6 +293,7 @@ def test_large_jobs_stay_within_the_memory(simulated, quick_jobs):
     assert "memory is short" in bottleneck(simulated, "large")
 
 
+@pytest.mark.slow
 def test_it_backs_off_from_a_partner_that_refuses_concurrent_calls(simulated):
     backlog(simulated, "throttled", 600)
     start(simulated)

@@ -76,7 +76,7 @@ class Resources:
         if self._asks_server:
             self._ask(executor)
         elif self._flags.connections is not None:
-            self._log(counted(self._flags.connections, "database connection"))
+            self._log(f"database connections for {counted(self._flags.connections, 'job')}")
         elif self._connections.limits is budgets.ASSUMED_CONNECTIONS:
             self._log(f"a database of unknown size, which about {budgets.ASSUMED_CONNECTIONS.growth} jobs may use")
         else:
@@ -106,7 +106,7 @@ class Resources:
         if self._capacity == math.inf:
             return charges
         memory = profile.memory
-        if not profile.has_ended:
+        if not (profile.has_ended or profile.is_long):
             memory = max(memory, min(budgets.FIRST_JOB_MEMORY, self._capacity / 10))
         if memory >= budgets.NEGLIGIBLE_MEMORY:
             # However large a job is, it can run when no other does.
