@@ -884,7 +884,7 @@ class TestSizes:
     @pytest.mark.medium
     @pytest.mark.parametrize(("pid", "broken"), [(2, []), (1, ["thread_safety"])])
     def test_an_event_that_is_not_thread_safe_has_no_company(self, pid, broken):
-        story = self.together(1, thread_safe=False)
+        story = self.together(1, concurrency=1, thread_safe=False)
         story.plan.workloads.append(Workload(queue="other"))
         assert story.publish("a", queue="other").run("a", 21, pid=pid).broken() == broken
 
