@@ -538,12 +538,14 @@ def new_claim_id(session: int) -> int:
 
 def _next_in_turn(subscriptions: Iterable[Subscription]) -> list[Subscription]:
     """Returns up to ``MAX_QUEUES`` subscriptions that want events, those first that have waited longest. Half of the
-    places are kept for queues that have urgent events or no backlog."""
+    places are kept for queues that have urgent events, and then for those that have no backlog."""
     wanting = [subscription for subscription in subscriptions if subscription.wanted()]
     if len(wanting) > MAX_QUEUES:
         wanting.sort(key=attrgetter("last_turn"))
-        pressing = [each for each in wanting if any(lane.urgent or lane.drained for lane in each.wanted())]
-        by_queue = {each.queue: each for each in [*pressing[: MAX_QUEUES // 2], *wanting]}
+        urgent = [each for each in wanting if any(lane.urgent for lane in each.wanted())]
+        drained = [each for each in wanting if any(lane.drained for lane in each.wanted())]
+        preferred = [*urgent, *drained][: MAX_QUEUES // 2]
+        by_queue = {each.queue: each for each in [*preferred, *wanting]}
         wanting = list(by_queue.values())[:MAX_QUEUES]
     number = next(_turn_numbers)
     for subscription in wanting:
