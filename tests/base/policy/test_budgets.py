@@ -37,6 +37,12 @@ def test_hanging_jobs_leave_a_connection_to_short_ones_when_the_web_has_grown():
     assert budgets.server_limits(running=10, running_long=10, limit=100, free=16)[2:] == (3, 12)
 
 
+def test_urgent_jobs_have_a_reserve_at_every_step_of_the_growth():
+    for running in range(60):
+        limits = budgets.server_limits(running, running_long=0, limit=97, free=90 - running)
+        assert limits.urgent > limits.first, running
+
+
 def test_jobs_that_have_not_connected_yet_do_not_raise_the_budget_for_ever():
     assert budgets.server_limits(running=500, running_long=0, limit=100, free=100).urgent == 75
 

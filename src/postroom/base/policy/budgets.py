@@ -188,7 +188,10 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Lim
         # Some of the running jobs may not have connected yet, so the spare connections alone are no bound.
         most = math.floor(share * limit)
         limits.append(max(least, min(running + change, most)))
-    return Limits(*limits)
+    growth, long, first, urgent = limits
+    if running < first:  # rounding the steps must not close the reserve for urgent jobs
+        urgent = max(urgent, first + 1)
+    return Limits(growth, long, first, urgent)
 
 
 def _least_connections(running_long: int, free_share: float) -> Limits:

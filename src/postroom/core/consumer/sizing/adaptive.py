@@ -146,9 +146,7 @@ class AdaptiveSize(PoolSize):
             claim = Claim.LONG if profile.is_long else Claim.FIRST
         if profile.fits(claim):
             return True
-        if not queue.waiting or not h.urgent(queue.waiting[0].delivery.message.headers):
-            return False
-        return profile.fits(Claim.URGENT) and not self._runs_urgent_job(queue)
+        return _next_is_urgent(queue) and profile.fits(Claim.URGENT) and not self._runs_urgent_job(queue)
 
     def _runs_urgent_job(self, queue: QueueState) -> bool:
         deliveries = (event.delivery for executor in self._loads for event in executor.workload.events.values())
@@ -202,7 +200,9 @@ class AdaptiveSize(PoolSize):
         """Returns whether the queue should stop waiting for a process with fit company."""
         if profile.company is Company.EXCLUSIVE or (profile.held and not profile.is_exempt):
             return False
-        return self._lacks_memory or time.monotonic() - self._short_since > PATIENCE
+        if self._lacks_memory or _next_is_urgent(profile.queue):
+            return True
+        return time.monotonic() - self._short_since > PATIENCE
 
     def is_exclusive(self, queue: QueueState) -> bool:
         return queue.needs_own_process or not queue.declaration.thread_safe
@@ -456,3 +456,7 @@ class AdaptiveSize(PoolSize):
             if expected < slots:
                 slots, bottleneck = expected, budget.bottleneck
         return slots, bottleneck
+
+
+def _next_is_urgent(queue: QueueState) -> bool:
+    return bool(queue.waiting) and h.urgent(queue.waiting[0].delivery.message.headers)
