@@ -4,8 +4,8 @@
 peers when they are started as their quick starts say.
 
 ``steady`` is the rate in five seconds at full speed. It is compared with that of tuned peers, which have as many
-threads as our ceiling, or a process for each core if the job computes. Ours is measured from the tenth second on.
-Theirs is measured from the third, because their size is fixed.
+threads as our ceiling, or a process for each core if the job computes. Postroom is measured from the tenth second
+on, and the peers from the third, because their size is fixed.
 
 The mixed row compares ``postroom worker`` with its own fixed sizes instead. Memory is the largest PSS of all of a
 system's processes.
