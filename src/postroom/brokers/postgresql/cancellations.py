@@ -7,12 +7,14 @@ event, and that row, during the commit. The table never has a committed row, and
 
 from typing import Final
 
+from .by_id import with_id
+
 # The function is stored in the database: a change needs a new step in ``schema.UPGRADES``.
 #
 # An event keeps its lane, id and ``published`` when it moves between ``delayed`` and ``events``. A later event with
 # the same id has another ``published``, and stays. A consumer may have claimed the event, so all consumers of its
 # queue are told to drop it. They only know ids, so they are not told if the transaction has published the id again.
-FUNCTION: Final = """
+FUNCTION: Final = f"""
 CREATE OR REPLACE FUNCTION postroom.cancel() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off AS $function$
 BEGIN
     DELETE FROM postroom.cancellations WHERE seq = NEW.seq;
@@ -22,7 +24,9 @@ BEGIN
     END IF;
     DELETE FROM postroom.events WHERE lane = NEW.lane AND seq = NEW.event AND id = NEW.id;
     IF NOT FOUND THEN
-        DELETE FROM postroom.events WHERE lane = NEW.lane AND id = NEW.id AND published = NEW.published;
+        DELETE FROM postroom.events WHERE lane = NEW.lane AND seq = ANY (ARRAY(
+            SELECT seq FROM {with_id("events", "NEW.id")} e
+            WHERE lane = NEW.lane AND published = NEW.published));
     END IF;
     IF NOT FOUND THEN
         DELETE FROM postroom.delayed WHERE lane = NEW.lane AND id = NEW.id AND published = NEW.published;
@@ -42,7 +46,7 @@ BEGIN
     END IF;
     RETURN NULL;
 END
-$function$"""
+$function$"""  # noqa: S608
 
 CREATE: Final = (
     """
@@ -62,15 +66,15 @@ FOR EACH ROW EXECUTE FUNCTION postroom.cancel()""",
 )
 """Creates the table and its trigger. ``event`` is the event's number in ``events``, or NULL if it is delayed."""
 
-_WANTED: Final = "lane = ANY (string_to_array(%s, ' ')) AND id = %s"
-
 # One statement reads both tables, so it also finds an event that is moving from one to the other.
 REQUEST: Final = f"""
 INSERT INTO postroom.cancellations (event, published, lane, id, how)
 SELECT found.*, CAST(%s AS text) FROM (
-    SELECT seq, published, lane, id FROM postroom.events WHERE {_WANTED}
+    SELECT seq, published, lane, id FROM (SELECT string_to_array(%s, ' ') AS lanes, CAST(%s AS text) AS wanted) given,
+        LATERAL {with_id("events", "wanted")} e
+    WHERE lane = ANY (lanes)
     UNION ALL
-    SELECT NULL, published, lane, id FROM postroom.delayed WHERE {_WANTED}
+    SELECT NULL, published, lane, id FROM postroom.delayed WHERE lane = ANY (string_to_array(%s, ' ')) AND id = %s
 ) found
 """  # noqa: S608
 """Parameters: a ``Cancelling``, then twice the queue's lanes, separated by spaces, and the event's id."""

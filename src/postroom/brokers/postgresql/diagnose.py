@@ -15,7 +15,7 @@ from postroom.base.url import is_loopback
 from postroom.brokers.finding import low_disk, no_writes, risk
 from postroom.errors import PostroomError
 
-from . import faults, open_transactions, sequences, sweep
+from . import faults, indexes, open_transactions, sequences, sweep
 from .connection import Connection, Server
 from .link import Link
 from .notifications import can_listen
@@ -170,6 +170,13 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
         )
         return False
     yield Finding.ok("tables", f"the schema {server.schema} has them, version {version}")
+    for index in indexes.missing(connection):
+        yield Finding.warning(
+            "tables",
+            f"the index {index.name} is not built yet, so looking up a job by its id reads the whole table",
+            "a worker builds it if its role owns the tables and no pooler is in between. Otherwise let their owner"
+            f" run, outside a transaction:  {';  '.join(index.statements)}",
+        )
     for sequence, target in connection.execute(sequences.BEHIND):
         yield Finding.problem(
             "tables",

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 from postroom.errors import BrokerError
 
 from . import cancellations
+from .by_id import ID_INDEXES
 from .namespace import lock_number, within
 
 if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module without psycopg
@@ -33,7 +34,7 @@ if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module witho
 
 SCHEMA: Final = "postroom"
 
-VERSION: Final = 4
+VERSION: Final = 5
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with upgraded tables, because upgrades only add to the schema. An incompatible upgrade
@@ -222,10 +223,14 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.lines (
         "CREATE INDEX IF NOT EXISTS lines_by_timer ON postroom.lines (queue, timer) WHERE timer IS NOT NULL",
         cancellations.FUNCTION,
     ),
+    4: (cancellations.FUNCTION,),
 }
 """The statements that upgrade each version to the next. They also run in a new schema. Prefer new tables to new
 columns, because ALTER TABLE waits for all transactions that use the table. Write ``IF NOT EXISTS``: if all tables are
 truncated, the version is lost, and all upgrades run again."""
+
+SMALL_TABLE: Final = 8 << 20
+"""The bytes up to which an upgrade builds a table's index by id itself."""
 
 HISTORY: Final = """
 CREATE TABLE postroom.history (
@@ -313,6 +318,7 @@ def upgrade(schema: str) -> str:
         f"IF ({_VERSION}) <= {step} THEN\n" + "".join(f"{each.strip()};\n" for each in UPGRADES[step]) + "END IF;\n"
         for step in range(1, VERSION)
     )
+    indexes = "".join(_index_if_quick(schema, name, target) for name, target in ID_INDEXES.items())
     # A table lock blocks all publishers, even while it is only waiting for a long transaction. Hence the timeout.
     statement = f"""DO $upgrade$
 DECLARE
@@ -331,10 +337,24 @@ PERFORM set_config('lock_timeout', '1s', true);
 {HISTORY.strip()};
 END IF;
 UPDATE postroom.version SET number = greatest(number, {VERSION});
-PERFORM set_config('lock_timeout', previous_timeout, true);
+PERFORM set_config('lock_timeout', '200ms', true);
+{indexes}PERFORM set_config('lock_timeout', previous_timeout, true);
 END
 $upgrade$"""  # noqa: S608
     return within(statement, schema)
+
+
+def _index_if_quick(schema: str, name: str, target: str) -> str:
+    """Returns PL/pgSQL that builds a missing index, unless its table is large or in use by a long transaction."""
+    table = target.partition(" ")[0]
+    return f"""IF NOT EXISTS (SELECT FROM pg_indexes WHERE schemaname = '{schema}' AND indexname = '{name}')
+    AND pg_relation_size('{table}') <= {SMALL_TABLE} THEN
+BEGIN
+    CREATE INDEX {name} ON {target};
+EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN NULL;
+END;
+END IF;
+"""
 
 
 def grants(schema: str, role: str) -> list[str]:

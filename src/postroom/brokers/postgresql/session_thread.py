@@ -25,7 +25,7 @@ from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 
-from . import claims, line_statements, liveness, turn
+from . import claims, indexes, line_statements, liveness, turn
 from .connection import Connection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
@@ -270,6 +270,7 @@ class PostgreSQLThread(SessionThread):
         active = [subscription for subscription in self._subscriptions.values() if subscription.prefetch]
         queues = [subscription.queue for subscription in active]
         connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
+        indexes.build_in_background(connection)
         began = time.monotonic()
         registration = liveness.register(connection, self._name, self._id)
         connection.execute(turn.SUBSCRIBE, (registration.session, [subscription.name for subscription in active]))

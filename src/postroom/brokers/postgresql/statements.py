@@ -5,6 +5,9 @@ from its beginning. What is ready is found as a claim finds it: in claims withou
 committed late, and beyond the position.
 
 ``OFFSET 0`` keeps PostgreSQL from turning a query for each lane or number into one that reads the whole table.
+
+If one queue has nearly all rows of a table, the planner expects the same of any queue, and scans an index that lacks
+the queue. ``_only`` prevents that.
 """
 
 from typing import Final
@@ -12,9 +15,10 @@ from typing import Final
 from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import Statements
 
+from .by_id import with_id
 from .claims import late_events
 from .lanes import LINES, SUFFIXES, URGENT
-from .liveness import IS_DEAD, LIVE
+from .liveness import IS_DEAD
 from .schema import NOW
 
 EXACT: Final = 10_000
@@ -25,6 +29,12 @@ _MESSAGE: Final = "id, body, headers, published"
 # The names of a queue's other lanes go on with a #, and $ is the character after that.
 _IN_SHARD: Final = "lane > queue || '#' AND lane < queue || '$'"
 _SUFFIXES: Final = f"unnest('{{{','.join(SUFFIXES)}}}'::text[]) suffix"
+
+
+def _only(name: str) -> str:
+    """Returns SQL that compares a column with ``name``. Unlike after ``=``, the planner keeps that column in an ORDER
+    BY, and so has to use the index that begins with it."""
+    return f"= ANY (ARRAY[{name}])"
 
 
 def _positions(queues: str) -> str:
@@ -79,35 +89,39 @@ def _ready(each: str, most: str = _FEW) -> str:
 )"""  # noqa: S608
 
 
-def _count(rows: str) -> str:
-    """Returns SQL that counts ``rows``, which has the form ``TABLE WHERE …`` and an index in the order of ``seq``.
-    Large counts are estimated from the density of the numbers at 100 places."""
+def _count(rows: str, group: str) -> str:
+    """Returns SQL that counts ``rows``, which has the form ``TABLE WHERE …`` and an index on the column ``group`` and
+    ``seq``. Large counts are estimated from the density of the numbers at 100 places."""
     return f"""(
 SELECT CASE WHEN few.n <= {EXACT} THEN few.n ELSE few.n + (
     SELECT sum(CASE WHEN part.n < 100 THEN part.n ELSE 100.0 * (stop - start) / (part.last - start) END)
-    FROM (SELECT seq - few.last AS width FROM {rows} ORDER BY seq DESC LIMIT 1) beyond,
+    FROM (SELECT seq - few.last AS width FROM {rows} ORDER BY {group} DESC, seq DESC LIMIT 1) beyond,
         generate_series(0, 99) place,
         LATERAL (SELECT few.last + width * place / 100 AS start, few.last + width * (place + 1) / 100 AS stop) its,
         LATERAL (SELECT count(*) AS n, max(seq) AS last FROM (
-            SELECT seq FROM {rows} AND seq > start AND seq <= stop ORDER BY seq LIMIT 100) _) part
+            SELECT seq FROM {rows} AND seq > start AND seq <= stop ORDER BY {group}, seq LIMIT 100) _) part
 ) END::bigint
-FROM (SELECT count(*) AS n, max(seq) AS last FROM (SELECT seq FROM {rows} ORDER BY seq LIMIT {EXACT + 1}) _) few)
+FROM (SELECT count(*) AS n, max(seq) AS last FROM (
+    SELECT seq FROM {rows} ORDER BY {group}, seq LIMIT {EXACT + 1}) _) few)
 """  # noqa: S608
 
 
-def _count_delayed(which: str) -> str:
-    """Returns SQL that counts delayed events. Large counts are estimated from 100 pages of the table."""
+def _count_delayed(which: str, order: str = "lane, due") -> str:
+    """Returns SQL that counts delayed events with the index that has this ``order``. Large counts are estimated from
+    100 pages of the table."""
     return f"""(
 SELECT CASE WHEN few.n <= {EXACT} THEN few.n ELSE greatest(few.n, (
     SELECT sum(part.n) * pages / 100
     FROM (SELECT pg_relation_size('postroom.delayed') / current_setting('block_size')::int AS pages) size,
         generate_series(0, 99) place,
-        LATERAL (SELECT count(*) AS n FROM postroom.delayed WHERE {which}
-            AND ctid >= format('(%s,0)', pages * place / 100)::tid
-            AND ctid < format('(%s,0)', pages * place / 100 + 1)::tid) part
+        LATERAL (SELECT count(*) AS n FROM (
+            SELECT lane, due FROM postroom.delayed WHERE ctid >= format('(%s,0)', pages * place / 100)::tid
+                AND ctid < format('(%s,0)', pages * place / 100 + 1)::tid OFFSET 0
+        ) page WHERE {which}) part
     GROUP BY pages
 )) END::bigint
-FROM (SELECT count(*) AS n FROM (SELECT FROM postroom.delayed WHERE {which} ORDER BY due LIMIT {EXACT + 1}) _) few)
+FROM (SELECT count(*) AS n FROM (
+    SELECT FROM postroom.delayed WHERE {which} ORDER BY {order} LIMIT {EXACT + 1}) _) few)
 """  # noqa: S608
 
 
@@ -136,6 +150,8 @@ SELECT name FROM known UNION SELECT name FROM others WHERE name <> '' ORDER BY n
 
 _OVERDUE: Final = f"due <= (SELECT {NOW})"
 _NOT_DUE: Final = f"due > (SELECT {NOW})"
+_IN_LANE: Final = f"lane {_only('positions.lane')}"
+_OVERDUE_IN_LANE: Final = f"postroom.delayed WHERE {_IN_LANE} AND {_OVERDUE} ORDER BY lane, due, seq"
 
 # Claims are few, but may have many numbers: then only some of these are looked up.
 _FIGURES: Final = f"""
@@ -144,7 +160,7 @@ _FIGURES: Final = f"""
 ), step AS MATERIALIZED (
     SELECT 1 + coalesce(sum(cardinality(seqs)), 0) / {EXACT} AS size FROM claimed
 )
-SELECT queue, 'ready', {_count(_AHEAD)}, {NOW} - (
+SELECT queue, 'ready', {_count(_AHEAD, "e.lane")}, {NOW} - (
     SELECT coalesce(since, published) FROM {_AHEAD} ORDER BY seq LIMIT 1)
 FROM positions
 UNION ALL
@@ -159,38 +175,54 @@ FROM step, claimed, LATERAL unnest(seqs) WITH ORDINALITY its (seq, number), LATE
 ) e
 WHERE (id + number) % size = 0 GROUP BY queue, free, size
 UNION ALL
-SELECT queue, 'ready', {_count_delayed(f"lane = positions.lane AND {_OVERDUE}")}, {NOW} - (
-    SELECT min(due) FROM postroom.delayed d WHERE d.lane = positions.lane AND {_OVERDUE})
+SELECT queue, 'ready', {_count_delayed(f"{_IN_LANE} AND {_OVERDUE}")}, {NOW} - (
+    SELECT due FROM {_OVERDUE_IN_LANE} LIMIT 1)
 FROM positions
 UNION ALL
-SELECT queue, 'delayed', {_count_delayed(f"lane = positions.lane AND {_NOT_DUE}")}, NULL FROM positions
+SELECT queue, 'delayed', {_count_delayed(f"{_IN_LANE} AND {_NOT_DUE}")}, NULL FROM positions
 UNION ALL
-SELECT name, 'dead', {_count("postroom.dead d WHERE d.queue = name")}, NULL FROM unnest($1::text[]) name
+SELECT name, 'dead', {_count(f"postroom.dead d WHERE d.queue {_only('name')}", "d.queue")}, NULL
+FROM unnest($1::text[]) name
 UNION ALL
-SELECT name, 'consumers', count(*), NULL FROM unnest($1::text[]) name, postroom.subscriptions
-WHERE queue IN (name, name || '{LINES}') AND session NOT IN (SELECT id FROM dead) GROUP BY name
+SELECT name, 'consumers', (
+    SELECT count(*) FROM postroom.subscriptions
+    WHERE queue IN (name, name || '{LINES}') AND session NOT IN (SELECT id FROM dead)
+), NULL FROM unnest($1::text[]) name
 UNION ALL
 SELECT name, 'paused', 1, NULL FROM postroom.queues WHERE paused AND name = ANY ($1)
 """  # noqa: S608
 
 _LANES: Final = f"(SELECT $1::text AS lane UNION ALL SELECT $1::text || '#' || suffix FROM {_SUFFIXES}) wanted"  # noqa: S608
 
-_IN_HAND: Final = f"""
-FROM postroom.claims, unnest(seqs) number, LATERAL (
-    SELECT * FROM postroom.events e WHERE e.lane = claims.lane AND e.seq = number AND e.id = $2 OFFSET 0) e
-WHERE claims.lane IN (SELECT lane FROM positions) AND NOT {_FREE}
+_EVENTS_WITH_ID: Final = f"""
+SELECT e.*, (
+    SELECT holder FROM postroom.claims
+    WHERE holder IS NOT NULL AND claims.lane = e.lane AND e.seq = ANY (seqs)
+      AND (SELECT {IS_DEAD} FROM postroom.sessions WHERE sessions.id = holder) IS NOT TRUE
+    LIMIT 1
+) AS holder
+FROM {with_id("events", "$2")} e WHERE split_part(e.lane, '#', 1) = $1 OFFSET 0
 """  # noqa: S608
-HOLDERS: Final = f"{_OF_ONE} SELECT holder {_IN_HAND}"
-"""Selects the sessions that hold the event with the id $2."""
+# With ``=`` and no order, the planner may prefer the other index that begins with the lane.
+_DELAYED_WITH_ID: Final = f"""
+SELECT d.* FROM (
+    SELECT $1::text AS lane
+    UNION ALL
+    SELECT $1::text || '#' || suffix FROM {_SUFFIXES}
+    WHERE (SELECT true FROM postroom.delayed WHERE lane > $1 || '#' AND lane < $1 || '$' ORDER BY lane LIMIT 1)
+) wanted, LATERAL (
+    SELECT * FROM postroom.delayed WHERE lane = wanted.lane AND id >= $2 AND id <= $2 ORDER BY id OFFSET 0) d
+"""  # noqa: S608
+_DEAD_WITH_ID: Final = f"{with_id('dead', '$2')} d WHERE queue = $1"
+
+HOLDERS: Final = f"SELECT holder FROM ({_EVENTS_WITH_ID}) e WHERE holder IS NOT NULL"  # noqa: S608
+"""Selects the sessions that hold the event of the queue $1 with the id $2."""
 FIND: Final = f"""
-{_OF_ONE}
-SELECT 'in hand', NULL::float8, e.id, body, headers, published, e.lane, e.seq, holder {_IN_HAND}
+(SELECT CASE WHEN holder IS NULL THEN 'ready' ELSE 'in hand' END, NULL::float8, {_MESSAGE}, lane, seq, holder
+ FROM ({_EVENTS_WITH_ID}) e ORDER BY holder IS NULL, seq)
 UNION ALL
-SELECT 'ready', NULL, {_MESSAGE}, lane, seq, NULL FROM {_ready("AND e.id = $2 OFFSET 0", "")} e
-UNION ALL
-SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, {_MESSAGE}, NULL, e.seq, NULL
-FROM positions, LATERAL (
-    SELECT * FROM postroom.delayed d WHERE d.lane = positions.lane AND d.id = $2 OFFSET 0) e
+SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, {_MESSAGE}, NULL, seq, NULL
+FROM ({_DELAYED_WITH_ID}) d
 """  # noqa: S608
 """Like ``Statements.find``, without dead letters. It adds the lane (NULL if delayed), the number and the holder."""
 
@@ -198,10 +230,13 @@ STATEMENTS: Final = Statements(
     queues=_QUEUES,
     figures=_FIGURES,
     consumers=f"""
-SELECT name, count(*) FROM unnest($1::text[]) name, postroom.subscriptions
-WHERE queue IN (name, name || '{LINES}') AND session IN ({LIVE}) GROUP BY name
+SELECT name, number FROM unnest($1::text[]) name, LATERAL (
+    SELECT count(*) AS number FROM postroom.subscriptions
+    WHERE queue IN (name, name || '{LINES}')
+      AND session <> ALL (ARRAY(SELECT id FROM postroom.sessions WHERE {IS_DEAD}))
+) its WHERE number > 0
 """,  # noqa: S608
-    delayed=f"SELECT {_count_delayed(_NOT_DUE)}",
+    delayed=f"SELECT {_count_delayed(_NOT_DUE, 'due')}",
     # The events of a lane wait while another session keeps this one out of it.
     waits=f"""
 {_OF_ONE}, fenced AS MATERIALIZED (
@@ -213,7 +248,7 @@ SELECT NOT EXISTS (SELECT FROM postroom.queues WHERE paused AND name = $1) AND (
         SELECT * FROM positions WHERE lane = ANY ($2) AND rtrim(lane, '#{URGENT}') NOT IN (SELECT lane FROM fenced)
     )
     SELECT EXISTS {_ready("LIMIT 1")}
-        OR EXISTS (SELECT FROM positions, postroom.delayed d WHERE d.lane = positions.lane AND {_OVERDUE}))
+        OR EXISTS (SELECT FROM positions, LATERAL (SELECT FROM {_OVERDUE_IN_LANE} LIMIT 1) d))
 """,  # noqa: S608
     peek=f"""
 {_OF_ONE}
@@ -221,17 +256,16 @@ SELECT {_MESSAGE} FROM (
     SELECT CASE WHEN lane LIKE '%{URGENT}' THEN 0 ELSE 1 END AS kind, seq::float8 AS place, {_MESSAGE}
     FROM {_ready("ORDER BY e.seq LIMIT $2")} e
     UNION ALL
-    SELECT 2, due, {_MESSAGE} FROM positions, LATERAL (
-        SELECT * FROM postroom.delayed d WHERE d.lane = positions.lane AND {_OVERDUE} ORDER BY due, seq LIMIT $2) d
+    SELECT 2, due, {_MESSAGE} FROM positions, LATERAL (SELECT * FROM {_OVERDUE_IN_LANE} LIMIT $2) d
 ) e ORDER BY kind, place LIMIT $2
 """,  # noqa: S608
-    dead_letter=f"SELECT {_MESSAGE} FROM postroom.dead WHERE queue = $1 AND id = $2 ORDER BY seq DESC LIMIT 1",  # noqa: S608
+    dead_letter=f"SELECT {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1",  # noqa: S608
     find=f"""
 {FIND}
 UNION ALL
 SELECT * FROM (
-    SELECT 'dead', NULL::float8, {_MESSAGE}, NULL, seq, NULL::bigint FROM postroom.dead
-    WHERE queue = $1 AND id = $2 ORDER BY seq DESC LIMIT 1) dead
+    SELECT 'dead', NULL::float8, {_MESSAGE}, NULL, seq, NULL::bigint FROM {_DEAD_WITH_ID}
+    ORDER BY seq DESC LIMIT 1) dead
 """,  # noqa: S608
     last_ready=f"""
 SELECT max((SELECT max(seq) FROM postroom.events e WHERE e.lane = wanted.lane)) FROM {_LANES}
@@ -254,8 +288,8 @@ ORDER BY page.seq
     next_delayed=f"""
 SELECT due, seq, due - {NOW}, {_MESSAGE} FROM {_LANES}, LATERAL (
     SELECT * FROM postroom.delayed d
-    WHERE d.lane = wanted.lane AND (due, seq) > (coalesce($2, (SELECT {NOW})), $3) AND seq <= $4
-    ORDER BY due, seq LIMIT $5) d
+    WHERE d.lane {_only("wanted.lane")} AND (due, seq) > (coalesce($2, (SELECT {NOW})), $3) AND seq <= $4
+    ORDER BY d.lane, due, seq LIMIT $5) d
 ORDER BY due, seq LIMIT $5
 """,  # noqa: S608
     in_place=f"""
@@ -266,7 +300,8 @@ WHERE (SELECT true FROM postroom.lines WHERE queue = $1 AND timer IS NOT NULL OR
 """,  # noqa: S608
     last_dead="SELECT max(seq) FROM postroom.dead",
     next_dead=f"""
-SELECT seq, {_MESSAGE} FROM postroom.dead WHERE queue = $1 AND seq > $2 AND seq <= $3 ORDER BY seq LIMIT $4
+SELECT seq, {_MESSAGE} FROM postroom.dead WHERE queue {_only("$1::text")} AND seq > $2 AND seq <= $3
+ORDER BY queue, seq LIMIT $4
 """,  # noqa: S608
     make_due=f"""
 WITH gone AS (

@@ -50,7 +50,7 @@ CASE WHEN key IS NOT NULL AND EXISTS (
 ) THEN {BLOCKED} ELSE {READY} END"""  # noqa: S608
 """SQL for the state of an event that returns from a session, which may have held several of its key."""
 
-VERSION: Final = 8
+VERSION: Final = 9
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with an upgraded file, because upgrades only add to the schema. An incompatible upgrade
@@ -83,10 +83,12 @@ CREATE TABLE IF NOT EXISTS events (
     f"CREATE INDEX IF NOT EXISTS ready ON events (queue) WHERE state = {READY}",
     f"CREATE INDEX IF NOT EXISTS delayed ON events (due) WHERE state = {DELAYED}",
     f"CREATE INDEX IF NOT EXISTS delayed_in_queue ON events (queue, due) WHERE state = {DELAYED}",
-    f"CREATE INDEX IF NOT EXISTS delayed_by_id ON events (queue, id) WHERE state = {DELAYED}",
+    f"CREATE INDEX IF NOT EXISTS delayed_by_id ON events (queue, id) WHERE state = {DELAYED}",  # for release 0.5
     f"CREATE INDEX IF NOT EXISTS delayed_since ON events (since) WHERE state = {DELAYED}",
     f"CREATE INDEX IF NOT EXISTS in_hand ON events (holder) WHERE state = {IN_HAND}",
     f"CREATE INDEX IF NOT EXISTS blocked ON events (queue) WHERE state = {BLOCKED}",
+    # It has neither the state, which changes, nor the queue, with which a claim might prefer it.
+    "CREATE INDEX IF NOT EXISTS events_by_id ON events (id)",
     "CREATE INDEX IF NOT EXISTS of_a_key ON events (queue, key, seq) WHERE key IS NOT NULL",
     f"""
 CREATE TRIGGER IF NOT EXISTS block AFTER INSERT ON events
@@ -111,6 +113,7 @@ CREATE TABLE IF NOT EXISTS dead (
     body BLOB NOT NULL
 )""",
     "CREATE INDEX IF NOT EXISTS dead_in_queue ON dead (queue)",
+    "CREATE INDEX IF NOT EXISTS dead_by_id ON dead (id)",
     """
 CREATE TABLE IF NOT EXISTS holds (
     id INTEGER PRIMARY KEY AUTOINCREMENT,

@@ -15,6 +15,8 @@ _NOW: Final = "(julianday('now') - 2440587.5) * 86400.0"
 _QUEUE: Final = "(SELECT id FROM queues WHERE name = ?1)"
 _MESSAGE: Final = "id, body, headers, published"
 _DEAD_SESSIONS: Final = "(SELECT id FROM holds WHERE NOT alive(lock))"
+_EVENTS_WITH_ID: Final = f"events INDEXED BY events_by_id WHERE id = ?2 AND queue = {_QUEUE}"
+_DEAD_WITH_ID: Final = f"dead INDEXED BY dead_by_id WHERE id = ?2 AND queue = {_QUEUE}"
 
 
 def _first(state: int, place: str, more: str = "") -> str:
@@ -31,13 +33,6 @@ def _next(state: int, index: str) -> str:
     return f"""SELECT * FROM (
         SELECT seq, state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS}, {_MESSAGE} FROM events INDEXED BY {index}
         WHERE state = {state} AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608
-
-
-def _numbers_of_id(*states: int) -> str:
-    """Returns SQL for the numbers of the queue's events with the id ``?2``. It asks for each state by itself, so
-    that the partial indexes spare it the events of other queues."""
-    select = f"SELECT seq FROM events WHERE queue = {_QUEUE} AND id = ?2 AND state = "  # noqa: S608
-    return " UNION ALL ".join(f"{select}{state}" for state in states)
 
 
 def _count(state: int, more: str = "") -> str:
@@ -91,15 +86,15 @@ SELECT {_MESSAGE} FROM (
     UNION ALL {_first(DELAYED, "1, due", f"AND due <= {_NOW}")}
 ) ORDER BY later, place, seq LIMIT ?2
 """,  # noqa: S608
-    dead_letter=f"SELECT {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND id = ?2 ORDER BY seq DESC LIMIT 1",  # noqa: S608
+    dead_letter=f"SELECT {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1",  # noqa: S608
     find=f"""
 SELECT * FROM (
     SELECT CASE WHEN state = {DELAYED} AND due > {_NOW} THEN 'delayed'
                 WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
            due - {_NOW}, {_MESSAGE}
-    FROM events WHERE seq = ({_numbers_of_id(IN_HAND, DELAYED, READY, BLOCKED)} LIMIT 1))
+    FROM {_EVENTS_WITH_ID} ORDER BY state <> {IN_HAND}, state <> {DELAYED}, state, seq LIMIT 1)
 UNION ALL SELECT * FROM (
-    SELECT 'dead', NULL, {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND id = ?2 ORDER BY seq DESC LIMIT 1)
+    SELECT 'dead', NULL, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1)
 """,  # noqa: S608
     last_ready="SELECT max(seq) FROM events WHERE ?1 IS NOT NULL",
     next_ready=f"""
@@ -135,14 +130,13 @@ READY_TO_MOVE: Final = f"""
 SELECT seq, {_MESSAGE} FROM events
 WHERE state IN ({READY}, {BLOCKED}) AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4
 """  # noqa: S608
-# Most cancelled events are delayed, and an index finds those without a scan.
-DELETE_DELAYED: Final = f"DELETE FROM events WHERE seq IN ({_numbers_of_id(DELAYED)})"  # noqa: S608
-DELETE_WAITING: Final = f"DELETE FROM events WHERE seq IN ({_numbers_of_id(READY, BLOCKED)})"  # noqa: S608
-DELETE_NOT_DELAYED: Final = f"DELETE FROM events WHERE seq IN ({_numbers_of_id(READY, BLOCKED, IN_HAND)})"  # noqa: S608
+DELETE_DELAYED: Final = f"DELETE FROM {_EVENTS_WITH_ID} AND state = {DELAYED}"  # noqa: S608
+DELETE_WAITING: Final = f"DELETE FROM {_EVENTS_WITH_ID} AND state IN ({READY}, {BLOCKED})"  # noqa: S608
+DELETE_NOT_DELAYED: Final = f"DELETE FROM {_EVENTS_WITH_ID} AND state <> {DELAYED}"  # noqa: S608
 DELETE_UNHELD: Final = f"DELETE FROM events WHERE seq = ? AND id = ? AND state != {IN_HAND}"  # noqa: S608
 HOLDERS: Final = f"""
-SELECT socket FROM events JOIN holds ON holds.id = events.holder
-WHERE state = {IN_HAND} AND queue = {_QUEUE} AND events.id = ?2 AND socket IS NOT NULL
+SELECT socket FROM holds WHERE socket IS NOT NULL
+AND id IN (SELECT holder FROM {_EVENTS_WITH_ID} AND state = {IN_HAND})
 """  # noqa: S608
 """Selects the socket addresses of the sessions that hold an event."""
 DEAD_SESSIONS: Final = "SELECT id, lock, socket, lease FROM holds WHERE NOT alive(lock)"
