@@ -22,6 +22,8 @@ BENCHES = {
     "postgresql": "compares with bare statements and other Python systems, also beside an open transaction"
     " (rows: drains, publish, latency, million, open-transaction)",
     "scale": "compares 200 queues with 10, and up to 32 consumers of one PostgreSQL (rows: queues, consumers)",
+    "growth": "compares the cost of operations at ten times the jobs, workers and stored jobs, and rates with 0.5.0"
+    " (rows: jobs, workers, ready, delayed, dead, kept, history, or costs for these seven; spread, rates)",
     "flows": "compares the steps of flows with plain events and with DBOS Transact"
     " (rows: steps, fan-out, turns, sleeping)",
     "metrics": "compares the single-event worker of the bench rabbitmq with and without metrics",
@@ -37,7 +39,7 @@ BENCHES = {
     "start": "measures time and memory of the import, the commands and idle processes",
     "dashboard": "times the dashboard's pages with 1,000 queues and 100,000 dead letters, and counts its requests",
 }
-ON_EACH_BROKER = ("bulk", "live", "live-start", "roundtrip", "dashboard", "history")
+ON_EACH_BROKER = ("bulk", "live", "live-start", "roundtrip", "dashboard", "history", "growth")
 ON_SERVERS = ("scale",)  # these run on each broker that has a server
 ON_TABLES = ("keys", "saas")
 
@@ -49,6 +51,8 @@ def main() -> int:
     module = importlib.import_module(f"benchmarks.speed.{args.case.replace('-', '_')}")
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
     if args.case in ON_TABLES:
+        brokers = ("sqlite", "postgresql")
+    if args.case == "growth" and args.row not in (None, "spread", "rates"):
         brokers = ("sqlite", "postgresql")
     held = True
     for options in parser.runs(args, module, brokers):

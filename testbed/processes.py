@@ -1,6 +1,7 @@
 """Reads what Linux knows about a process."""
 
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -8,6 +9,11 @@ from pathlib import Path
 def cpu(pid: int) -> float:
     """The processor time, in seconds, that a process has used so far, all its threads together."""
     return _seconds(pid, 11)
+
+
+def exact_cpu(pid: int) -> float:
+    """Like ``cpu``, but to the nanosecond instead of the clock tick. Raises OSError if the process has ended."""
+    return time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
 
 
 def cpu_of_ended_children(pid: int) -> float:
@@ -23,6 +29,17 @@ def tree(pid: int) -> list[int]:
             with suppress(OSError):  # the thread has ended
                 children += (thread / "children").read_text().split()
     return [pid, *(each for child in children for each in tree(int(child)))]
+
+
+def connections(pids: list[int], port: int) -> int:
+    """The number of TCP connections that these processes have to a port."""
+    descriptors = set()
+    for pid in pids:
+        for descriptor in Path(f"/proc/{pid}/fd").glob("*"):
+            with suppress(OSError):  # it was closed
+                descriptors.add(str(descriptor.readlink()))
+    sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    return sum(fields[2].endswith(f":{port:04X}") and f"socket:[{fields[9]}]" in descriptors for fields in sockets)
 
 
 def pss(pid: int) -> float:

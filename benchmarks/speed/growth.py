@@ -1,0 +1,283 @@
+"""Whether an operation costs more in an installation that is ten times as large.
+
+Each of the rows ``jobs``, ``workers``, ``ready``, ``delayed``, ``dead``, ``kept`` and ``history`` grows one size from
+a base of 100 declared jobs and 2 workers, on SQLite and PostgreSQL. ``costs`` is all of these. Every size has its own
+installation. They all idle during the same minute, and then take turns at each operation.
+
+A cost is that of the web process, the workers and the server together. It may grow by half. Where the answer grows
+too, it may grow with the size, plus a fifth for noise. An operation's cost is that of its cheapest batch, because the
+workers' timers and other programs only add to a batch. So it leaves out what a worker does later, such as writing the
+history. A cost below its floor in ``FLOORS`` counts as the floor, so that tiny values decide no ratio. On SQLite, the
+CPU times include the counting.
+
+Two more rows run on every broker, and need an idle machine:
+
+- ``spread``: a new worker drains a backlog over 300 jobs, and one over 30.
+- ``rates``: enqueueing and draining, in turns with release 0.5.0.
+
+To measure another checkout, name its folder ``src`` in PYTHONPATH.
+"""
+
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
+from benchmarks.speed.growth_installation import Application, Installation, OperationFailed, Size, installation
+from testbed.rabbit import RabbitNode
+from testbed.result import Result, progress
+from testbed.scene import PRODUCT, ROOT, scene
+from testbed.waiting import PATIENCE
+
+STORES = ("ready", "delayed", "dead", "kept", "history")
+SIZE_ROWS = ("jobs", "workers", *STORES)
+ROWS = (*SIZE_ROWS, "costs", "spread", "rates")
+
+RELEASE = "08484d04"
+CONSTANT = 1.5
+LINEAR = 12.0
+GROWING_ANSWERS = {"jobs": ("check", "overview"), "workers": ("idle", "check", "overview")}
+
+FLOORS = {"statements": 2, "buffers": 50, "steps": 500, "cpu_ms": 2}
+"""The floors for one call."""
+LONG_FLOORS = {"statements": 50, "buffers": 1000, "steps": 10_000, "cpu_ms": 100}
+"""The floors for an idle minute, ``check`` and the overview."""
+
+LOOKUPS = ("status_waiting", "status_delayed", "status_running", "status_kept", "status_ended", "result", "cancel")
+AT_ONCE = 4
+"""The number of installations that prepare themselves at the same time."""
+BATCHES = 5
+BATCH_SIZE = 20
+BATCH_SECONDS = 0.15
+"""A batch begins no further call after this time."""
+OPERATION_SECONDS = 3.0
+"""An installation begins no further batch of an operation after this time."""
+TIME_LIMIT = 30.0
+"""Seconds after which a batch counts as failed."""
+SETTLING = 7.0
+"""Seconds in which new workers write their first records."""
+OVERVIEW_CACHE = 2.1
+"""Seconds after which the overview reads the broker again."""
+
+Costs = dict[Size, dict[str, Figures]]
+
+
+def run(broker: str, short: bool = False, row: str | None = None) -> Result:
+    result = Result(f"growth-{broker}")
+    size_rows = [name for name in SIZE_ROWS if row in (None, "costs", name)]
+    parts = {}
+    if size_rows and broker != "rabbitmq":
+        parts["costs"] = partial(_costs, rows=size_rows)
+    if row in (None, "spread"):
+        parts["spread"] = _spread
+    if row in (None, "rates"):
+        parts["rates"] = _rates
+    for name, part in parts.items():
+        began = time.monotonic()
+        part(result, broker, short)
+        result.note(**{f"{name}_seconds": round(time.monotonic() - began)})
+    missed = [goal for goal in result.goals if not goal.held]
+    for goal in missed:
+        progress(f"missed: {goal.figure} is {goal.value:.2f}, and its bound is {goal.bound:g}")
+    progress(f"{broker}: {len(result.goals) - len(missed)} of {len(result.goals)} goals hold")
+    return result
+
+
+def _costs(result: Result, broker: str, short: bool, rows: list[str]) -> None:
+    pairs = {row: _sizes(row, short) for row in rows}
+    sizes = list(dict.fromkeys(size for pair in pairs.values() for size in pair))
+    with _installations(broker, sizes) as installations:
+        survey = Survey(installations, short)
+        survey.measure_all()
+    for row, (small, large) in pairs.items():
+        _compare(result, row, survey.costs[small], survey.costs[large])
+    result.note(costs={str(size): costs for size, costs in survey.costs.items()}, failures=survey.failures)
+    result.note(floors={"call": FLOORS, "idle, check, overview": LONG_FLOORS})
+    result.at_most("failed_operations", len(survey.failures), 0)
+    capacity = {str(size): survey.capacity(size) for size in sizes if not size.store}
+    for size, figures in capacity.items():
+        progress(f"with {size}: {figures}")
+    result.note(capacity=capacity)
+
+
+def _sizes(row: str, short: bool) -> tuple[Size, Size]:
+    base = Size(jobs=10, workers=1) if short else Size(jobs=100, workers=2)
+    if row == "jobs":
+        return base, base._replace(jobs=10 * base.jobs)
+    if row == "workers":
+        return base, base._replace(workers=2 if short else 10 * base.workers)
+    stored = 1000 if short else 100_000
+    return base._replace(store=row, stored=stored), base._replace(store=row, stored=10 * stored)
+
+
+@contextmanager
+def _installations(broker: str, sizes: list[Size]) -> Iterator[list[Installation]]:
+    """Starts the installations a few at a time, and ends them together."""
+    stacks = {size: ExitStack() for size in sizes}
+
+    def start(size: Size) -> Installation:
+        started = stacks[size].enter_context(installation(broker, size))
+        progress(f"started: {size}")
+        return started
+
+    try:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            installations = list(pool.map(start, sizes))
+        yield installations
+    finally:
+        with ThreadPoolExecutor(len(sizes)) as pool:
+            list(pool.map(ExitStack.close, stacks.values()))
+
+
+class Survey:
+    """Measures all operations in all installations."""
+
+    def __init__(self, installations: list[Installation], short: bool) -> None:
+        self._installations = installations
+        self._short = short
+        self.costs: Costs = {site.size: {} for site in installations}
+        self.failures: list[str] = []
+        self._footprints: Costs = {site.size: {} for site in installations}
+
+    def measure_all(self) -> None:
+        self._idle()
+        self._note_footprints("idle")
+        batches = 1 if self._short else BATCHES
+        self._measure("job", batches, BATCH_SIZE, warm_up=50)
+        self._note_footprints("after jobs")
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            list(pool.map(lambda site: site.application.ask("pause"), self._installations))
+        time.sleep(1.5)  # the workers notice the pause, and write the history of their jobs
+        self._measure("enqueue", batches, BATCH_SIZE)
+        self._note_footprints("after enqueue")
+        for operation in LOOKUPS:
+            self._measure(operation, batches, BATCH_SIZE)
+        self._note_footprints("after lookups")
+        self._measure("check", min(batches, 2), 1, warm_up=0)
+        self._measure("overview", min(batches, 2), 1, warm_up=1, interval=OVERVIEW_CACHE)
+
+    def capacity(self, size: Size) -> dict[str, Figures]:
+        """Returns what each worker consumes in an idle minute, and the memory and connections of the processes."""
+        idle = {name: value / size.workers for name, value in self.costs[size]["idle"].items() if name != "client_ms"}
+        return {"idle minute of a worker": rounded(idle), **self._footprints[size]}
+
+    def _idle(self) -> None:
+        seconds = 2 if self._short else 60
+        time.sleep(0 if self._short else SETTLING)
+        before = [(time.monotonic(), site.totals()) for site in self._installations]
+        time.sleep(seconds)
+        for site, (began, totals) in zip(self._installations, before, strict=True):
+            minutes = (time.monotonic() - began) / 60
+            self.costs[site.size]["idle"] = _cost(totals, site.totals(), minutes)
+        progress("measured: idle")
+
+    def _measure(self, operation: str, batches: int, calls: int, warm_up: int = 8, interval: float = 0.0) -> None:
+        """The calls of the warm-up connect, start executors, and let PostgreSQL choose the plans that it keeps.
+        ``interval`` is the least time between two batches of one installation."""
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            costs = list(pool.map(lambda site: self._batch(site, operation, warm_up, 1.5), self._installations))
+        remaining = [site for site, cost in zip(self._installations, costs, strict=True) if cost is not None]
+        found: dict[Size, list[Figures]] = {site.size: [] for site in remaining}
+        spent = dict.fromkeys(found, 0.0)
+        ended = dict.fromkeys(found, time.monotonic())
+        for _ in range(batches):
+            for site in list(remaining):
+                time.sleep(max(0.0, ended[site.size] + interval - time.monotonic()))
+                began = time.monotonic()
+                cost = self._batch(site, operation, calls, BATCH_SECONDS)
+                ended[site.size] = time.monotonic()
+                spent[site.size] += ended[site.size] - began
+                if cost is not None:
+                    found[site.size].append(cost)
+                if cost is None or spent[site.size] > OPERATION_SECONDS:
+                    remaining.remove(site)
+        for size, costs in found.items():
+            if costs:
+                self.costs[size][operation] = {name: min(cost[name] for cost in costs) for name in costs[0]}
+        progress(f"measured: {operation}")
+
+    def _batch(self, site: Installation, operation: str, most: int, seconds: float) -> Figures | None:
+        """Returns the cost of one call, or None if a call has failed."""
+        try:
+            if operation == "cancel":
+                site.application.ask("have_waiting", most)
+            before = site.totals()
+            calls = site.application.ask("repeat", operation, most, seconds, limit=TIME_LIMIT)
+        except OperationFailed as error:
+            self.failures.append(f"{site.size}: {error}")
+            progress(f"failed: {site.size}: {error}")
+            return None
+        time.sleep(0.01)  # the workers finish what the last call has caused
+        return _cost(before, site.totals(), max(calls, 1))
+
+    def _note_footprints(self, moment: str) -> None:
+        for site in self._installations:
+            if not site.size.store:
+                self._footprints[site.size][moment] = rounded(site.footprint())
+
+
+def _cost(before: Figures, after: Figures, units: float) -> Figures:
+    cost = {name: (after[name] - before[name]) / units for name in after}
+    cost["cpu_ms"] = sum(value for name, value in cost.items() if name.endswith("_ms"))
+    return rounded(cost)
+
+
+def _compare(result: Result, row: str, small: dict[str, Figures], large: dict[str, Figures]) -> None:
+    for operation in small:
+        if operation not in large:
+            continue  # it is among the failures
+        bound = LINEAR if operation in GROWING_ANSWERS.get(row, ()) else CONSTANT
+        floors = LONG_FLOORS if operation in ("idle", "check", "overview") else FLOORS
+        cells = []
+        for name, floor in floors.items():
+            if name in small[operation]:
+                ratio = max(large[operation][name], floor) / max(small[operation][name], floor)
+                result.at_most(f"{row}/{operation}/{name}", ratio, bound)
+                mark = "!" if ratio > bound else " "
+                cells.append(f"{name} {small[operation][name]:>11,.1f} to {large[operation][name]:>12,.1f}{mark}")
+        progress(f"{row:8}{operation:15}{'  '.join(cells)}")
+
+
+def _spread(result: Result, broker: str, short: bool) -> None:
+    few, many = (3, 30) if short else (30, 300)
+    found = _backlogs(broker, short, 1, {"few": (few, PRODUCT), "many": (many, PRODUCT)})
+    result.note(spread={name: figures["drain"] for name, figures in found.items()})
+    result.at_least("spread/many_to_few", found.ratio("many", "few", "drain"), 0.7)
+
+
+def _rates(result: Result, broker: str, short: bool) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.run(["git", "archive", RELEASE, "src"], cwd=ROOT, capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        contenders = {"this": (1, PRODUCT), "release": (1, Path(folder, "src"))}
+        found = _backlogs(broker, short, 20 if short else 500, contenders)
+    result.note(rates=dict(found))
+    for figure in ("enqueue", "enqueue_many", "drain"):
+        result.at_least(f"rates/{figure}_to_release", found.ratio("this", "release", figure), 0.85)
+
+
+def _backlogs(broker: str, short: bool, singly: int, contenders: dict[str, tuple[int, Path]]) -> Rounds:
+    """Measures applications in turns. Each contender has a number of jobs, and the folder of its Postroom."""
+    with ExitStack() as stack:
+        where = stack.enter_context(RabbitNode()) if broker == "rabbitmq" else broker
+        measures = {}
+        for name, (jobs, product) in contenders.items():
+            application = Application(stack.enter_context(scene(where)), jobs, str(product))
+            if not short:
+                _backlog(application, 1, 2 + jobs)  # creates the queues, and compiles the modules
+            measures[name] = partial(_backlog, application, singly, 300 if short else 20_000)
+        return rounds(measures, 1 if short else 9, 30)[1]
+
+
+def _backlog(application: Application, singly: int, total: int) -> Figures:
+    rates = application.ask("enqueue_backlog", singly, total)
+    worker = application.start_worker()
+    drain = application.ask("drain_rate", total)
+    worker.terminate()
+    worker.wait(PATIENCE)
+    return {**rates, "drain": drain}
