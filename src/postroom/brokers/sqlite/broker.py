@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 from postroom.base.wire.headers import key, urgent
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.states import CancelOutcome
-from postroom.base.wire.stream import Entry, StreamReader
+from postroom.base.wire.stream import Entry, PageCallback, StreamReader
 from postroom.brokers.interface.administration import DeletedCallback, ignore_deleted
-from postroom.brokers.polling import PollingReader
+from postroom.brokers.polling import READ_BATCH_SIZE, PollingReader
 from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
-from postroom.errors import SettingsError
+from postroom.errors import BrokerError, SettingsError
 
 from . import faults, liveness, streams, wake
 from .connection import Handle
@@ -91,6 +91,16 @@ class SQLiteBroker(TableBroker):
         following = streams.Following(self.path, stream)
         after = following.seek(time.time() - age) if start is None else start - 1
         return PollingReader(following.entries, after, following.close)
+
+    def read_range(self, stream: str, start: int | None, age: float, last: int, take: PageCallback) -> None:
+        offset = self._rows(streams.BEFORE, stream, time.time() - age)[0][0] if start is None else start - 1
+        while rows := self._rows(streams.BEYOND, stream, offset, READ_BATCH_SIZE):
+            page = [streams.entry(*row) for row in rows]
+            offset = page[-1].offset
+            take(page)
+            if offset >= last:
+                return
+        raise BrokerError(f"the stream {stream!r} in {self.path} ends before offset {last}")
 
     def history_tables(self) -> SegmentTables:
         from .history import SQLiteSegments

@@ -23,7 +23,7 @@ BEFORE: Final = """
 SELECT coalesce((SELECT "offset" - 1 FROM streams WHERE stream = ?1 AND published >= ?2 ORDER BY "offset" LIMIT 1),
                 (SELECT max("offset") FROM streams WHERE stream = ?1), 0)"""
 """Selects the offset before the first entry that was published at or after the time ?2."""
-_BEYOND: Final = f'SELECT {_COLUMNS} FROM streams WHERE stream = ? AND "offset" > ? ORDER BY "offset" LIMIT ?'  # noqa: S608
+BEYOND: Final = f'SELECT {_COLUMNS} FROM streams WHERE stream = ? AND "offset" > ? ORDER BY "offset" LIMIT ?'  # noqa: S608
 _AT: Final = f'SELECT {_COLUMNS} FROM streams WHERE "offset" = ?'  # noqa: S608
 _APPEND: Final = """
 INSERT OR IGNORE INTO streams (stream, total, published, id, headers, body) VALUES (?1,
@@ -91,7 +91,7 @@ class Following:
                         f"{self._handle.path} was replaced: its stream {self._stream!r} lacks the entry {self._last}"
                     )
             self._opening = self._handle.openings
-            entries = [entry(*row) for row in connection.execute(_BEYOND, (self._stream, offset, limit)).fetchall()]
+            entries = [entry(*row) for row in connection.execute(BEYOND, (self._stream, offset, limit)).fetchall()]
         if entries:
             self._last = entries[-1].message.id
         return entries

@@ -10,6 +10,8 @@ A consumer whose queue is blocked (see ``missed_ticks``) claims once more, so th
 claims to consumers that have room.
 
 A queue that ``runs_serially`` gets no event while an earlier one waits or runs in any consumer.
+
+A schedule that is not due only sleeps: it has no connection, and does not read its stream.
 """
 
 import asyncio
@@ -34,6 +36,7 @@ from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError, PublishError
 
 from .shared_log import SharedLog
+from .wall_clock import WallClock
 
 log = logging.getLogger("postroom")
 
@@ -42,7 +45,8 @@ STANDBY: Final = 1.0  # seconds of head start for the consumer that published la
 PUBLISH_TIMEOUT: Final = 5.0  # seconds from a claim until its events must be published
 TAKEOVER_AFTER: Final = 15.0  # seconds after which an unfinished claim is taken over
 SHUTDOWN_TIMEOUT: Final = 2.0  # seconds that a claim in progress gets at shutdown
-MAX_SLEEP: Final = 30.0  # seconds; then the clock is read again, because it may have been set
+MAX_CONCURRENT: Final = 4  # schedules that use the broker at the same time
+WAITING_INTERVAL: Final = 30.0  # seconds between checks whether a tick still waits, while no other is due
 BLOCKED_INTERVAL: Final = 0.25  # seconds between checks whether a blocked queue has room again
 REPORTS_TIMEOUT: Final = 0.3  # seconds in which consumers report their events, if the broker cannot count those
 
@@ -115,15 +119,29 @@ class Agreement:
             self.open[id] = claim
 
 
+class Timetable:
+    """What the schedules of a consumer share: one timer, and a limit on how many of them use the broker."""
+
+    def __init__(self) -> None:
+        self.clock = WallClock()
+        self.turns = asyncio.Semaphore(MAX_CONCURRENT)
+
+
 class ScheduledQueue:
     """Publishes the periodic events of one queue."""
 
     def __init__(
-        self, broker: Broker, queue: str, schedule: Schedule, is_blocked: IsBlocked = lambda _: False
+        self,
+        broker: Broker,
+        queue: str,
+        schedule: Schedule,
+        is_blocked: IsBlocked = lambda _: False,
+        timetable: Timetable | None = None,
     ) -> None:
         self.is_serial = False
         """Whether an event is published only after the previous one has ended."""
         self._is_blocked = is_blocked
+        self._timetable = timetable or Timetable()
         self._tick_waits = False  # a tick was published since the queue was last found to have room
         self._broker = broker
         self._queue = queue
@@ -142,7 +160,8 @@ class ScheduledQueue:
             log.warning("%s: check its schedule. %s", self._queue, found)
         while True:
             try:
-                await self._begin()
+                async with self._timetable.turns:
+                    await self._begin()
                 while True:
                     await self._turn()
                     self._failed = ""
@@ -152,8 +171,6 @@ class ScheduledQueue:
                     log.warning("%s: its schedule waits for the broker: %s", self._queue, error)
             except Exception:
                 log.exception("%s: its schedule has failed, and begins again", self._queue)
-            finally:
-                await self._log.close()
             await asyncio.sleep(random.uniform(1, 5))
 
     @property
@@ -166,7 +183,7 @@ class ScheduledQueue:
 
     async def _begin(self) -> None:
         """Replays the latest records. If the schedule is new, or replaces another, records that it begins now."""
-        records = await self._log.open(await asyncio.to_thread(self._broker.newest, stream_of(self._queue)))
+        records = await self._log.open()
         done = any(record.kind is Kind.DONE and record.schedule == self._name for _, record in records)
         self._agreement = Agreement(self._name, whole=not done)
         for id, record in records:
@@ -175,15 +192,29 @@ class ScheduledQueue:
             await self._append(Record(Kind.BEGIN, self._name, _now()))
 
     async def _turn(self) -> None:
-        """Sleeps until the schedule is next due. Then tries to publish the events that another consumer claimed but
-        never finished, and those that are due now. Only the consumer whose claim comes first publishes them."""
+        """Sleeps until the schedule is next due, and then publishes its events unless the queue is blocked."""
         agreement = self._agreement
         assert agreement.covered is not None
         standby = 0.0 if agreement.latest == self._own else STANDBY
         wait = (self._schedule.after(agreement.covered) - _now()).total_seconds() + standby * random.uniform(1, 1.5)
         if agreement.open:
             wait = min(wait, TAKEOVER_AFTER / 2)
-        await asyncio.sleep(min(max(0.0, wait), MAX_SLEEP))
+        if self._tick_waits:
+            wait = min(wait, WAITING_INTERVAL)
+        await self._timetable.clock.sleep(wait)
+        if self._tick_waits and not agreement.open and self._is_blocked(self._queue):
+            must_wait = True
+        else:
+            async with self._timetable.turns:
+                must_wait = await self._publish_due(standby)
+        if must_wait:
+            await asyncio.sleep(BLOCKED_INTERVAL)
+
+    async def _publish_due(self, standby: float) -> bool:
+        """Tries to publish the events that another consumer claimed but never finished, and those that are due now.
+        Only the consumer whose claim comes first publishes them. Returns whether a due event waits for room."""
+        agreement = self._agreement
+        assert agreement.covered is not None
         if standby or agreement.open:
             self._add(await self._log.read())
         for id, claim in list(agreement.open.items()):
@@ -193,18 +224,17 @@ class ScheduledQueue:
         blocked = self._is_blocked(self._queue)
         self._tick_waits &= blocked
         if self._schedule.after(agreement.covered) > now:
-            return
+            return False
         if self._tick_waits:
-            await asyncio.sleep(BLOCKED_INTERVAL)
-            return
+            return True
         times = self._schedule.due(agreement.covered, now)
         if self.is_serial and times:
             times = await self._without_overlap(times)
             if not times:
-                await asyncio.sleep(BLOCKED_INTERVAL)
-                return
+                return True
         await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
         self._tick_waits = blocked and bool(times)
+        return False
 
     async def _without_overlap(self, times: list[datetime]) -> list[datetime]:
         """Returns those of the due times that can be published now without running beside an earlier event."""
@@ -276,15 +306,16 @@ class Schedules:
     def __init__(self, broker: Broker, is_blocked: IsBlocked) -> None:
         self._is_blocked = is_blocked
         self._broker = broker
+        self._timetable = Timetable()
         self._running: dict[tuple[str, Schedule], tuple[ScheduledQueue, asyncio.Task[None]]] = {}
 
     def serve(self, queues: Sequence[QueueDeclaration]) -> None:
         """Starts the schedules of these queues, and cancels all others."""
-        wanted = [(queue.name, queue.schedule) for queue in queues if queue.schedule is not None]
+        wanted = dict.fromkeys((queue.name, queue.schedule) for queue in queues if queue.schedule is not None)
         for key in [each for each in self._running if each not in wanted]:
             self._running.pop(key)[1].cancel()
         for name, schedule in [each for each in wanted if each not in self._running]:
-            scheduled = ScheduledQueue(self._broker, name, schedule, self._is_blocked)
+            scheduled = ScheduledQueue(self._broker, name, schedule, self._is_blocked, self._timetable)
             self._running[name, schedule] = scheduled, asyncio.get_running_loop().create_task(scheduled.run())
         for queue in queues:
             if queue.schedule is not None:

@@ -2,24 +2,26 @@
 
 Each candidate appends a record and reads the log up to that record. All consumers read the same records in the same
 order, so they agree on which was first. Only the author of that record performs the task.
+
+A log keeps only its position between two reads, and reads through the connections that the broker shares.
 """
 
 import asyncio
-import logging
+import time
 from collections.abc import Iterable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from postroom.base.wire.stream import Entry, StreamReader
+from postroom.base.wire.stream import STREAM_RETENTION, Entry, StreamChanged
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Stream
+from postroom.brokers.typed_stream import CLOCK_TOLERANCE, Stream
 from postroom.errors import BrokerError
 
 T = TypeVar("T")
 
 READ_BACK: Final = 200  # entries that ``open`` reads
 TIMEOUT: Final = 10.0  # seconds for an append, and for reading up to it
-READ_TIMEOUT: Final = 0.2  # seconds without a new entry, after which ``read`` assumes that it has reached the end
+RETRY_INTERVAL: Final = 0.05  # seconds between reads, if a replica does not have the appended record yet
 
 
 class SharedLog(Generic[T]):
@@ -27,52 +29,58 @@ class SharedLog(Generic[T]):
     returned with their ids. Methods raise BrokerError, and ``append`` also PublishError."""
 
     def __init__(self, broker: Broker, stream: str, record: type[T]) -> None:
+        self._broker = broker
         self._open_stream = partial(Stream, broker, stream, record)
         self._stream = self._open_stream()
-        self._reader: StreamReader | None = None
+        self._position: Entry | None = None  # the next read begins with this entry, which was read before
 
-    async def open(self, newest: Entry) -> list[tuple[str, T]]:
-        """Opens the log and returns its latest records, up to the entry ``newest``."""
-        start = max(0, newest.offset - READ_BACK)
+    async def open(self) -> list[tuple[str, T]]:
+        """Starts over, and returns the latest records."""
         self._stream = self._open_stream()
-        self._reader = await asyncio.to_thread(self._stream.broker.reader, self._stream.name, start)
-        return await self._read_to(newest.message.id)
+        newest = await self._newest()
+        entries = await self._entries(max(0, newest.offset - READ_BACK), newest)
+        self._position = newest
+        return self._records(entries)
 
     async def append(self, record: T) -> tuple[str, list[tuple[str, T]]]:
         """Appends the record. Returns its id and the unread records, at least up to this one."""
         record_id = await asyncio.to_thread(self._stream.append, record, TIMEOUT)
-        return record_id, await self._read_to(record_id)
+        deadline = time.monotonic() + TIMEOUT
+        entries = await self._advance_to(await self._newest())
+        while not any(entry.message.id == record_id for entry in entries):
+            if time.monotonic() > deadline:
+                raise BrokerError(f"the stream {self._stream.name} cannot be read")
+            await asyncio.sleep(RETRY_INTERVAL)
+            entries += await self._advance_to(await self._newest())
+        return record_id, self._records(entries)
 
     async def read(self) -> list[tuple[str, T]]:
         """Returns the records that were appended since the last read."""
-        assert self._reader is not None
-        entries: list[Entry] = []
-        try:
-            while True:
-                async with asyncio.timeout(READ_TIMEOUT):
-                    entries += await self._reader.read()
-        except TimeoutError:
-            return self._records(entries)
+        assert self._position is not None
+        newest = await self._newest()
+        if newest.message.id == self._position.message.id:
+            return []
+        return self._records(await self._advance_to(newest))
 
-    async def close(self) -> None:
-        """Closes the reader. An exception is only logged, so that it cannot hide the error that led to the close."""
-        reader, self._reader = self._reader, None
-        if reader is not None:
-            try:
-                await reader.close()
-            except Exception:
-                logging.getLogger("postroom").exception("the stream %s could not be closed", self._stream.name)
+    async def _advance_to(self, newest: Entry) -> list[Entry]:
+        """Returns the entries from the position on. Raises StreamChanged if the stream has lost the entry at the
+        position, unless that is old enough to have expired."""
+        position = self._position
+        assert position is not None
+        entries = await self._entries(position.offset, newest) if newest.offset >= position.offset else []
+        may_have_expired = time.time() - position.message.published > STREAM_RETENTION - CLOCK_TOLERANCE
+        if not entries or (entries[0].message.id != position.message.id and not may_have_expired):
+            raise StreamChanged(f"the stream {self._stream.name!r} no longer has the entry {position.message.id}")
+        self._position = newest
+        return entries
 
-    async def _read_to(self, id: str) -> list[tuple[str, T]]:
-        assert self._reader is not None
+    async def _newest(self) -> Entry:
+        return await asyncio.to_thread(self._broker.newest, self._stream.name)
+
+    async def _entries(self, start: int, last: Entry) -> list[Entry]:
         entries: list[Entry] = []
-        try:
-            async with asyncio.timeout(TIMEOUT):
-                while not any(entry.message.id == id for entry in entries):
-                    entries += await self._reader.read()
-        except TimeoutError:
-            raise BrokerError(f"the stream {self._stream.name} cannot be read") from None
-        return self._records(entries)
+        await asyncio.to_thread(self._broker.read_range, self._stream.name, start, 0.0, last.offset, entries.extend)
+        return entries
 
     def _records(self, entries: Iterable[Entry]) -> list[tuple[str, T]]:
         return [(record.id, record.value) for record in self._stream.records(entries)]
