@@ -9,6 +9,7 @@ import pytest
 
 from postroom.base.schedules.schedule_times import Schedule
 from postroom.brokers.memory import MemoryBroker
+from postroom.core.consumer import wall_clock
 from postroom.core.consumer.schedule_publisher import ScheduledQueue
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
@@ -106,3 +107,31 @@ def test_a_doubtful_schedule_is_logged_at_the_start(caplog: pytest.LogCaptureFix
 
     asyncio.run(start())
     assert 'report: check its schedule. "0 7 * * * *" has six fields' in caplog.text
+
+
+class Counting(MemoryBroker):
+    """Counts the reads of streams."""
+
+    reads = 0
+
+    def newest(self, stream):
+        self.reads += 1
+        return super().newest(stream)
+
+
+def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
+    monkeypatch.setattr(wall_clock, "MAX_SLEEP", 0.001)
+    broker = Counting("memory://not-due")
+
+    async def wait_beside_a_frequent_schedule():
+        yearly = ScheduledQueue(broker, "yearly", Schedule(seconds=365 * 86400))
+        running = asyncio.create_task(yearly.run())
+        async with asyncio.timeout(PATIENCE):
+            while not yearly.has_caught_up:
+                await asyncio.sleep(0.01)
+        before = broker.reads
+        await _publish_with(MemoryBroker("memory://frequent"), Schedule(seconds=0.05))
+        running.cancel()
+        return broker.reads - before
+
+    assert asyncio.run(wait_beside_a_frequent_schedule()) == 0
