@@ -156,6 +156,9 @@ class RabbitMQBroker(Broker):
                 answers[queue] = control.with_activity(figures, samples, queue)
         return {queue: answers[queue] for queue in queues}
 
+    def count_consumers(self, queues: Sequence[str]) -> dict[str, int]:
+        return self._request(control.consumers, queues)
+
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Broadcasts a question to the consumers, and passes their answers to ``take`` for up to ``seconds``. Needs
         write permission on ``postroom.control``. Raises MissingQueue if the event's queue does not exist."""

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
@@ -79,6 +80,19 @@ async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figure
             await topology.dead_queue(queue).check(connection)
             declared.add(queue)
     return _figures(queue, found, await notices.is_paused(connection, queue) or False)
+
+
+async def consumers(connection: Connection, queues: Sequence[str]) -> dict[str, int]:
+    """Returns the number of consumers of each queue that exists and may be counted. That takes one request each."""
+    found = {}
+    channel = await connection.channel()
+    for queue in queues:
+        if not channel.open:  # RabbitMQ closes it when it refuses
+            channel = await connection.channel()
+        with suppress(NotPermitted):
+            if (counts := await channel.counts(queue)) is not None:
+                found[queue] = counts[1]
+    return found
 
 
 def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figures | None:

@@ -5,9 +5,8 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
-from postroom.base.policy.report import stranger
+from postroom.base.policy.report import WorkerReport, stranger
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 
@@ -21,15 +20,16 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
     ``queues.project``). Does nothing if they cannot be asked."""
     await asyncio.sleep(STARTUP_DELAY)
     try:
-        answers = await asyncio.to_thread(broker.all_figures, list(queues))
-        shared = {
-            name: its.consumers for name, its in answers.items() if isinstance(its, Figures) and its.consumers > 1
-        }
+        consumers = await asyncio.to_thread(broker.count_consumers, list(queues))
+        shared = {name: count for name, count in consumers.items() if count > 1}
         reports = await asyncio.to_thread(broker.reports, shared, ANSWER_TIMEOUT)
     except BrokerError:
         return  # a consumer may lack the privileges to ask others
-    for queue in queues:
-        other = stranger([report for report in reports if report.queue == queue], project)
+    by_queue: dict[str, list[WorkerReport]] = {}
+    for report in reports:
+        by_queue.setdefault(report.queue, []).append(report)
+    for queue, its_reports in by_queue.items():
+        other = stranger(its_reports, project)
         if other is not None:
             log.warning(
                 "%s is also consumed by another project, so each gets events of the other: %s. Give one of them the"
