@@ -4,7 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -37,7 +37,8 @@ from .suspects import SuspectNotes
 POLL_INTERVAL: Final = 60.0  # pauses are also polled, because a notice can be lost
 LEFTOVER_PREFETCH: Final = 8  # for each shard left over from when the queue had keys
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
-COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not abort the connection
+COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not end the others
+MAX_SUBSCRIBING: Final = 8  # queues that are declared and subscribed to at the same time
 
 
 class RabbitMQSession(Session):
@@ -58,6 +59,7 @@ class RabbitMQSession(Session):
         self._connection: Connection | None = None
         self._extra: list[Connection] = []  # for queues that exceed the first connection's channels
         self._connecting = asyncio.Lock()
+        self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
         self._counting: Channel | None = None
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
         self._subscriptions: dict[str, Subscription] = {}  # by the queue's name in RabbitMQ
@@ -111,6 +113,7 @@ class RabbitMQSession(Session):
         except BaseException:
             connection.abort("the connection could not be prepared")
             raise
+        connection.isolates_timeouts = True
         return connection
 
     async def _stay_connected(self) -> None:
@@ -351,7 +354,7 @@ class RabbitMQSession(Session):
         fresh_queue = subscription is None
         if subscription is None:
             subscription = Subscription(queue, self)
-            self._subscriptions[queue] = subscription
+            self._add(subscription)
         if (ordered or limited) and queue not in self._shares:
             # The prefetch of shards never changes, because a shard would have to be given up first.
             shard_prefetch = SHARD_PREFETCH if ordered else min(prefetch, SHARD_PREFETCH)
@@ -367,11 +370,15 @@ class RabbitMQSession(Session):
             subscription.wanted = limit
             self.realign(subscription, fresh)
 
+    def _add(self, subscription: Subscription) -> None:
+        subscription.position = len(self._subscriptions)
+        self._subscriptions[subscription.queue] = subscription
+
     def unsubscribe(self, queue: str) -> None:
         subscription = self._subscriptions.get(queue)
         if subscription is not None and subscription.wanted is not None:
             subscription.paused = False  # so that the next subscribe reports a pause again
-            for each in (subscription, *self._shards(queue)):
+            for each in self._parts(queue):
                 each.wanted = None
                 self.realign(each)
 
@@ -396,12 +403,20 @@ class RabbitMQSession(Session):
             if subscription.unresponsive:
                 await self._probe(subscription.unresponsive)
                 subscription.unresponsive = ""
-            subscription_connection = await self._connection_of(subscription, connection)
-            if fresh and not isinstance(subscription, Shard):
-                await self._ask_paused(subscription, subscription_connection)
-            await subscription.align(subscription_connection)
+            # A subscription that works does not wait for those that begin.
+            async with self._subscribing if subscription.channel is None else nullcontext():
+                if not connection.alive:
+                    raise BrokerError(f"the connection to RabbitMQ is gone: {connection.lost.result()}")
+                subscription_connection = await self._connection_of(subscription, connection)
+                if fresh and not isinstance(subscription, Shard):
+                    await self._ask_paused(subscription, subscription_connection)
+                await subscription.align(subscription_connection)
         except (BrokerError, SettingsError) as error:
             if isinstance(error, NoAnswer):
+                if subscription.channel is not None and subscription.channel.open:  # its deliveries stay valid
+                    self._warn_once(f"the queue {subscription.queue!r} cannot be checked: {error}")
+                    self._try_later(subscription)
+                    return
                 subscription.unresponsive = subscription.unresponsive or subscription.queue
             if not subscription.unresponsive and (not connection.alive or connection.closing):
                 return
@@ -425,12 +440,13 @@ class RabbitMQSession(Session):
     async def _connection_of(self, subscription: Subscription, connection: Connection) -> Connection:
         """Returns the connection for this subscription's channel. Subscriptions may use half of a connection's
         ``channel_max``. Beyond that they get extra connections, and losing any connection aborts all."""
-        index = list(self._subscriptions).index(subscription.queue) // max(1, connection.max_channels // 2)
+        index = subscription.position // max(1, connection.max_channels // 2)
         if index == 0:
             return connection
         async with self._connecting:
             while len(self._extra) < index:
                 extra = await self._connect(f"{self.name} {len(self._extra) + 2}")
+                extra.isolates_timeouts = True
                 extra.lost.add_done_callback(self._on_extra_lost)
                 self._extra.append(extra)
         return self._extra[index - 1]
@@ -466,7 +482,7 @@ class RabbitMQSession(Session):
         )
         self.listener.voided(queue, why, outlasted)
         # The listener sees a queue and its shards as one queue, so the deliveries of all of them are invalid now.
-        for other in [each for each in self._subscriptions.values() if each.events_of == queue]:
+        for other in self._parts(queue):
             left = channel if other is subscription else other.lose()
             if left is not None:
                 self._background.start(self._leave(other, left))
@@ -495,7 +511,8 @@ class RabbitMQSession(Session):
     def _new_share(self, main: Subscription, shard_prefetch: int) -> Share:
         queue = main.queue
         shards = [Shard(name, queue, self) for name in topology.shards(queue)]
-        self._subscriptions.update((shard.queue, shard) for shard in shards)
+        for shard in shards:
+            self._add(shard)
         share = self._shares[queue] = Share(main, shards, shard_prefetch, self)
         return share
 
@@ -507,11 +524,13 @@ class RabbitMQSession(Session):
             if connection is not None and connection.alive and not connection.closing:
                 try:
                     if share is None:
-                        had_keys = await topology.may_use(connection, topology.members(main.queue))
+                        async with self._subscribing:
+                            had_keys = await topology.may_use(connection, topology.members(main.queue))
                         if not had_keys or main.queue in self._shares:
                             return
                         share = self._new_share(main, LEFTOVER_PREFETCH)
-                    await share.rebalance(connection)
+                    async with self._subscribing if share.must_join else nullcontext():
+                        await share.rebalance(connection)
                 except BrokerError as error:
                     self._warn_once(f"the shards of {main.queue!r} cannot be shared out: {error}")
                     if share is not None and share.unresponsive and share not in self._probed:
@@ -535,6 +554,10 @@ class RabbitMQSession(Session):
 
     def _shards(self, queue: str) -> list[Shard]:
         return self._shares[queue].shards if queue in self._shares else []
+
+    def _parts(self, queue: str) -> list[Subscription]:
+        """Returns the subscriptions to the queue and to its shards."""
+        return [self._subscriptions[queue], *self._shards(queue)] if queue in self._subscriptions else []
 
     # Pauses, and questions
 
@@ -588,10 +611,9 @@ class RabbitMQSession(Session):
 
     async def owed(self, queue: str) -> int:
         connection = self._connection
-        subscriptions = [each for each in self._subscriptions.values() if each.events_of == queue]
         owed = 0
         if connection is not None and connection.alive:
-            for subscription in subscriptions:
+            for subscription in self._parts(queue):
                 if subscription.free:
                     ready, _ = await self.count(connection, subscription.queue)
                     owed += ready if subscription.free else 0

@@ -212,13 +212,18 @@ class Share:
         self._prefetch = prefetch
         self._session = session
         self._membership: Channel | None = None
-        self.unresponsive = False  # the members queue has ended the connection, so the session does not join
+        self.unresponsive = False  # the members queue has not answered, so the session does not join
         self.gets_delayed = False  # the delay queues can route directly to the shards
 
     @property
     def joined(self) -> bool:
         """Whether this session consumes the members queue, and so counts when the shards are divided."""
         return self._membership is not None and self._membership.open
+
+    @property
+    def must_join(self) -> bool:
+        """Whether the next ``rebalance`` declares the shards and joins the members queue."""
+        return self._main.wanted is not None and self._main.paused is False and not (self.joined or self.unresponsive)
 
     async def rebalance(self, connection: Connection) -> None:
         """Joins the members queue, and takes or gives up shards to reach this session's share. While it cannot join,
@@ -228,10 +233,10 @@ class Share:
             if self._membership is not None:
                 await self._membership.close()
             return
+        if self.must_join:
+            await self._join(connection)
         sessions = 1
         if not self.unresponsive:
-            if not self.joined:
-                await self._join(connection)
             _, sessions = await self._session.count(connection, topology.members(self._main.queue))
         share = math.ceil(len(self.shards) / max(1, sessions))
         mine = [shard for shard in self.shards if shard.wanted is not None]

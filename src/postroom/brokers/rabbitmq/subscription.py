@@ -70,6 +70,7 @@ class Subscription:
 
     def __init__(self, queue: str, session: Owner) -> None:
         self.queue = queue
+        self.position = 0  # among the session's subscriptions, which decides its connection
         self.events_of = queue  # the queue's name for the listener
         self.wanted: int | None = None
         self.beyond = 0  # see ``Session.subscribe``
@@ -78,7 +79,7 @@ class Subscription:
         self.form: str | None = None  # set if the queue is known to be adopted
         self._has_refused_timeout = False  # this reveals a classic queue to an account that may not declare it
         self.asking = asyncio.Lock()  # keeps the checks for a pause in order
-        self.unresponsive = ""  # a queue that has ended the connection, and is first probed on another one
+        self.unresponsive = ""  # a queue that has not answered, and is first probed on another connection
         self._session = session
         self._void: asyncio.Future[None] | None = None
         self.attempt: asyncio.TimerHandle | None = None  # the next attempt to subscribe
@@ -128,6 +129,10 @@ class Subscription:
         return tag.channel is self._channel and tag.channel.open and tag.number in self._acks
 
     @property
+    def channel(self) -> Channel | None:
+        return self._channel
+
+    @property
     def aligned(self) -> bool:
         """Whether the prefetch in RabbitMQ matches ``wanted`` and ``paused``."""
         limit = self.wanted if self.paused is False else None
@@ -167,8 +172,8 @@ class Subscription:
     async def _open(self, connection: Connection) -> None:
         await self._declare(connection)
         channel = await connection.channel()
-        # Code 0 means a lost connection, which the session handles for all queues.
-        channel.on_closed = lambda reason: self._on_lost(channel, str(reason)) if reason.code else None
+        # The session handles a lost connection for all queues.
+        channel.on_closed = lambda reason: self._on_lost(channel, str(reason)) if connection.alive else None
         channel.on_messages = lambda taken: self._on_messages(channel, taken)
         channel.on_cancelled = lambda: self._on_lost(channel, "RabbitMQ ended the subscription")
         self._clear()

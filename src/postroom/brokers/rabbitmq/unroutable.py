@@ -51,11 +51,12 @@ async def recover(
     done: tuple[int | None, set[str]] = None, set()
     misses = 0
     while True:
-        connection, mine = current(), set(queues())
+        connection = current()
         waiting: int | None = 0
         try:
             if connection is not None and connection.alive and not connection.closing:
                 waiting = await delays.count_unroutable(connection)
+                mine = set(queues()) if waiting else set()
                 if waiting and (waiting, mine) != done:
                     async with await connect("unroutable events") as other:
                         await visit_unroutable(

@@ -1,7 +1,6 @@
 """A connection to RabbitMQ: login, heartbeats, and its channels."""
 
 import asyncio
-import itertools
 import socket
 from collections.abc import Callable
 from typing import Any, Final, Self
@@ -37,7 +36,10 @@ _HEARTBEAT = frame.Heartbeat().marshal()
 
 class Connection:
     """An AMQP connection. When it ends, the future ``lost`` gets the reason. ``blocked`` is true during a memory or
-    disk alarm, when RabbitMQ stops reading from publishing connections. ``on_unblocked`` is called afterwards."""
+    disk alarm, when RabbitMQ stops reading from publishing connections. ``on_unblocked`` is called afterwards.
+
+    A request that is not answered in time aborts the connection. With ``isolates_timeouts``, it only ends its
+    channel, as long as the broker answers on other channels."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
         self.loop = loop
@@ -45,6 +47,8 @@ class Connection:
         self.crashed = False  # the broker has closed the connection because of an internal error
         self.blocked = False
         self.closing = False
+        self.isolates_timeouts = False
+        self.answered = 0.0  # when the broker last answered a request, by the loop's clock
         self.on_unblocked: Callable[[], None] = ignore
         self.on_progress: Callable[[], None] = ignore  # called after each step of creating a new queue
         self.version = ""  # of the broker
@@ -56,6 +60,7 @@ class Connection:
         self.max_body: int | None = None  # bytes of a message; known after the broker has refused a larger one
         self.round_trip = REPLY_TIMEOUT  # seconds that the fastest request has taken
         self._free_channels = asyncio.Semaphore(0)  # counts the unused channel numbers
+        self._released: list[int] = []  # channel numbers that were used before, and are free again
         self._control = Channel(self, 0)
         self._channels = {0: self._control}
         self._decoder = Decoder(self._channels, self._on_method)
@@ -108,7 +113,7 @@ class Connection:
             raise BrokerError(f"the connection to RabbitMQ is gone: {self.lost.result()}")
         if self.closing:
             raise BrokerError("the connection to RabbitMQ is closing")
-        number = next(number for number in itertools.count(1) if number not in self._channels)
+        number = self._released.pop() if self._released else len(self._channels)
         channel = self._channels[number] = Channel(self, number, call_timeout)
         await channel.ask(spec.Channel.Open(), "channel.open")
         return channel
@@ -161,7 +166,9 @@ class Connection:
 
     def release(self, channel: "Channel") -> None:
         """Frees the number of a channel that both sides have closed."""
-        if self._channels.pop(channel.number, None) is not None:
+        if self._channels.get(channel.number) is channel:
+            del self._channels[channel.number]
+            self._released.append(channel.number)
             self._free_channels.release()
 
     def _on_method(self, number: int, method: Any, properties: bytes) -> None:
@@ -205,7 +212,8 @@ class Connection:
 
 
 class ChannelClosed(BrokerError):
-    """The broker closed the channel with the AMQP reply ``code``. Code 0 means that the connection was lost."""
+    """The broker closed the channel with the AMQP reply ``code``. Code 0 means that the connection was lost, or that
+    a request was not answered."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(f"RabbitMQ refused: {text} ({code})" if code else text)
@@ -224,7 +232,7 @@ _BY_CODE = {403: NotPermitted, 404: NotFound}
 
 
 class NoAnswer(BrokerError):
-    """The broker did not answer a request in time, so the connection was aborted."""
+    """The broker did not answer a request in time, so its channel was closed or the connection was aborted."""
 
 
 class Channel(Receiver):
@@ -248,7 +256,7 @@ class Channel(Receiver):
 
     async def call(self, name: str, **arguments: Any) -> Any:
         """Sends an AMQP method (``queue_declare`` is ``queue.declare``) and returns the reply. Concurrent calls wait
-        for their turn. Raises ChannelClosed, or NoAnswer after a timeout, which also aborts the connection."""
+        for their turn. Raises ChannelClosed, or NoAnswer after a timeout: see ``Connection``."""
         group, verb = name.title().split("_")
         request = getattr(getattr(spec, group), verb)(**self.connection.names.request(arguments))
         return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self._call_timeout)
@@ -256,6 +264,7 @@ class Channel(Receiver):
     async def ask(self, request: Any, name: str, timeout: float = REPLY_TIMEOUT) -> Any:
         """Sends one of pika's method objects and returns the reply. Waits for its turn and raises as ``call`` does.
         ``name`` is for error messages."""
+        asked = self.connection.loop.time()
         try:
             async with asyncio.timeout(timeout):
                 while self._reply is not None:
@@ -270,14 +279,31 @@ class Channel(Receiver):
                 await asyncio.wait([reply])
         except TimeoutError:
             why = f"RabbitMQ did not answer {name} within {timeout:.0f} seconds"
-            self.connection.abort(why)
+            # Opening a channel involves no queue, so only a broken connection leaves that and all else unanswered.
+            is_broken = isinstance(request, spec.Channel.Open) and self.connection.answered < asked
+            if self.connection.isolates_timeouts and not is_broken:
+                self._abandon(why)
+            else:
+                self.connection.abort(why)
             hint = "; the queue may have no leader: see rabbitmq-queues quorum_status" if self.number else ""
             raise NoAnswer(why + hint) from None
         answer = reply.result()
-        if isinstance(answer, ChannelClosed):
+        if isinstance(answer, BrokerError):
             raise answer
+        self.connection.answered = self.connection.loop.time()
         self.connection.round_trip = min(self.connection.round_trip, self.connection.loop.time() - sent)
         return answer
+
+    def _abandon(self, why: str) -> None:
+        """Closes the channel without waiting. Its number stays taken until the broker confirms that, so a late answer
+        reaches no other channel."""
+        self._answer(NoAnswer(why))
+        if self.open:
+            on_closed = self.on_closed
+            self.on_messages = self.on_cancelled = self.on_closed = ignore
+            self.open = False
+            self.send(spec.Channel.Close(200, "", 0, 0))
+            on_closed(ChannelClosed(0, why))
 
     def send(self, method: Any) -> None:
         """Sends a method that has no reply."""
