@@ -44,7 +44,7 @@ def test_it_subscribes_to_a_few_queues_at_a_time(broker, consumer, monkeypatch):
     queues = [new_queue() for _ in range(session.MAX_SUBSCRIBING + 4)]
     for queue in queues:
         consumer.subscribe(queue, 1)
-    eventually(lambda: broker.count_consumers(["missing", *queues]) == dict.fromkeys(queues, 1), "all are consumed")
+    eventually(lambda: broker.consumer_counts(["missing", *queues]) == dict.fromkeys(queues, 1), "all are consumed")
     assert max(concurrent) <= session.MAX_SUBSCRIBING
 
 
@@ -60,7 +60,7 @@ def test_a_queue_that_answers_late_is_tried_again_alone(
     broker.declare(late)
     if is_subscribed:
         consumer.subscribe(late, 1)
-        eventually(lambda: broker.count_consumers([late]) == {late: 1}, "it is consumed")
+        eventually(lambda: broker.consumer_counts([late]) == {late: 1}, "it is consumed")
     ask = Channel.ask
 
     async def ask_late_queue_briefly(channel, request, name, *timeout):

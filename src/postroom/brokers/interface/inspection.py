@@ -79,7 +79,7 @@ class Inspection(DeadLetters):
         """Returns the metrics of several queues over one connection, with an error for each queue that has none. They
         may be up to ``age`` seconds old. Raises BrokerError if the broker is unavailable."""
 
-    def count_consumers(self, queues: Sequence[str]) -> dict[str, int]:
+    def consumer_counts(self, queues: Sequence[str]) -> dict[str, int]:
         """Returns the number of consumers of each queue that can be counted. Raises BrokerError."""
         answers = self.all_figures(queues)
         return {queue: figures.consumers for queue, figures in answers.items() if isinstance(figures, Figures)}

@@ -156,7 +156,7 @@ class RabbitMQBroker(Broker):
                 answers[queue] = control.with_activity(figures, samples, queue)
         return {queue: answers[queue] for queue in queues}
 
-    def count_consumers(self, queues: Sequence[str]) -> dict[str, int]:
+    def consumer_counts(self, queues: Sequence[str]) -> dict[str, int]:
         return self._request(control.consumers, queues)
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:

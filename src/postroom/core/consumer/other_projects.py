@@ -20,7 +20,7 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
     ``queues.project``). Does nothing if they cannot be asked."""
     await asyncio.sleep(STARTUP_DELAY)
     try:
-        consumers = await asyncio.to_thread(broker.count_consumers, list(queues))
+        consumers = await asyncio.to_thread(broker.consumer_counts, list(queues))
         shared = {name: count for name, count in consumers.items() if count > 1}
         reports = await asyncio.to_thread(broker.reports, shared, ANSWER_TIMEOUT)
     except BrokerError:
