@@ -3,14 +3,25 @@
 A row for each attempt, with its indexes, would cost more than consuming the event. So a *segment* holds up to a
 thousand compressed attempts of one queue. It never changes: merging and erasing replace it. The four-byte hashes of
 its keys are spread over ``BUCKETS`` rows of another table, and a search scans the rows of one bucket.
+
+A search for an event's id need not scan them, because generated ids grow with time, and so those of one segment are
+close together. The table ``history_ranges`` has each segment's lowest and highest id, under the prefix that these
+share. A search reads the rows under each prefix of its id. Random ids share no prefix, so their segments are all
+checked, as are those that release 0.5 and earlier have written.
 """
 
 from collections.abc import Sequence
+from os.path import commonprefix
 from typing import Final, Protocol
 
 from msgspec import Struct
 
 BUCKETS: Final = 32
+
+RANGE_LENGTH: Final = 26
+"""How many characters of an id count for its range."""
+NO_LIMIT: Final = "\x7f" * (RANGE_LENGTH + 1)
+"""The upper end of a range that has every id."""
 
 BEGAN: Final = "began"
 TRIMMED: Final = "trimmed"
@@ -19,7 +30,8 @@ TRIMMED: Final = "trimmed"
 
 class Segment(Struct, array_like=True, gc=False):
     """Attempts of one queue that ended from ``first`` to ``last``. ``keys`` has the hashes of each bucket. A segment
-    that is small enough to be merged has the ``hour`` of its attempts, since the epoch."""
+    that is small enough to be merged has the ``hour`` of its attempts, since the epoch. ``low`` and ``high`` are the
+    lowest and the highest ``range_key`` of its ids."""
 
     queue: str
     first: float
@@ -27,11 +39,17 @@ class Segment(Struct, array_like=True, gc=False):
     hour: int | None
     keys: list[bytes]
     body: bytes
+    low: str = ""
+    high: str = NO_LIMIT
+
+    @property
+    def prefix(self) -> str:
+        return commonprefix([self.low, self.high])  # noqa: RUF071
 
     @property
     def size(self) -> int:
         """About the bytes that its rows and their index entries take."""
-        return 250 + len(self.body) + sum(100 + len(hashes) for hashes in self.keys if hashes)
+        return 500 + len(self.body) + sum(100 + len(hashes) for hashes in self.keys if hashes)
 
 
 class GapRow(Struct, array_like=True, gc=False):
@@ -47,6 +65,16 @@ class GapRow(Struct, array_like=True, gc=False):
 def bucket_of(key: bytes) -> int:
     """Returns the bucket of a hash."""
     return key[0] * BUCKETS >> 8
+
+
+def range_key(event_id: str) -> str:
+    """Returns the beginning of an id, as text that every database can store and sorts as Python does."""
+    return event_id[:RANGE_LENGTH].encode("ascii", "replace").decode().replace("\0", "?")
+
+
+def prefixes(key: str) -> list[str]:
+    """Returns the prefixes under which the segments with this ``range_key`` may be stored."""
+    return [key[:length] for length in range(len(key) + 1)]
 
 
 class SegmentTables(Protocol):
@@ -66,6 +94,12 @@ class SegmentTables(Protocol):
     def candidates(self, key: bytes | None, since: float, until: float) -> list[tuple[int, str, float]]:
         """Returns the id, queue and ``last`` of the segments that overlap the time from ``since`` to ``until``. With
         ``key``, returns only those that may contain that hash."""
+
+    def candidates_by_id(
+        self, event_id: str, key: bytes, queue: str | None, since: float
+    ) -> list[tuple[int, str, float]]:
+        """Like ``candidates``, for the hash ``key`` of an event's id. It may leave out those of other queues than
+        ``queue``."""
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:
         """Returns the bodies of those of these segments that still exist."""

@@ -222,6 +222,15 @@ def test_an_open_transaction_pauses_the_history_before_it_outgrows_its_size(brok
     eventually(has_resumed, "the history is written again")
 
 
+@anywhere
+def test_an_id_is_found_whatever_ids_share_its_segment(store):
+    groups = [["a", "ab", "abc"], ["é", "z", "éa"], ["x" * 40 + "1", "x" * 40 + "2"], ["\x7f", "?", "😀"], ["alone"]]
+    for group in groups:
+        write(store, *map(attempt, group))
+    for id in (id for group in groups for id in group):
+        assert ids(store.find(id=id)) == ids(store.find(id=id, queues=["mails"])) == [id]
+
+
 @pytest.mark.postgres
 def test_queues_work_without_the_tables_until_a_role_may_create_them(postgres_server, bouncer):
     name = f"history_{uuid.uuid4().hex[:8]}"

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import errors
 
-from postroom.brokers.segments import BEGAN, BUCKETS, TRIMMED, GapRow, Segment, bucket_of
+from postroom.brokers.segments import BEGAN, BUCKETS, TRIMMED, GapRow, Segment, bucket_of, prefixes, range_key
 from postroom.errors import BrokerError
 
 from . import arrays, faults, schema
@@ -20,7 +20,9 @@ VACUUM_FROM: Final = 0.7
 REFUSE_FROM: Final = 0.85
 MAX_DEAD: Final = 0.2  # deleted rows for each live one, up to which the files surely have room inside
 
-_TABLES: Final = [f"postroom.{name}" for name in ("history", "history_bodies", "history_keys", "history_gaps")]
+_TABLES: Final = [
+    f"postroom.{name}" for name in ("history", "history_bodies", "history_keys", "history_ranges", "history_gaps")
+]
 _RELATIONS: Final = "ARRAY[" + ", ".join(f"'{table}'::regclass" for table in _TABLES) + "]"
 
 # Both statements that write begin with the query ``allowed``, which has no row if they must do nothing.
@@ -32,6 +34,9 @@ segments AS (
     INSERT INTO postroom.history_bodies SELECT new.* FROM allowed, unnest($1::int8[], $7::bytea[]) AS new
 ), keys AS (
     INSERT INTO postroom.history_keys SELECT new.* FROM allowed, unnest($8::int8[], $9::int8[], $10::bytea[]) AS new
+), ranges AS (
+    INSERT INTO postroom.history_ranges SELECT new.*
+    FROM allowed, unnest($1::int8[], $4::float8[], $2::text[], $11::text[], $12::text[], $13::text[]) AS new
 )"""
 _DELETE: Final = f"""
 deleted AS (
@@ -46,19 +51,19 @@ _OR_UPDATE_GAP: Final = """ON CONFLICT (id) DO UPDATE SET since = excluded.since
     until = greatest(history_gaps.until, excluded.until), queues = excluded.queues"""
 
 _APPEND: Final = f"""
-WITH stored AS (SELECT coalesce(max(since), 0) AS since FROM postroom.history_gaps WHERE id = ($11::text[])[1]),
-allowed AS (SELECT FROM stored WHERE since < ($12::float8[])[1]), {_INSERT}, began AS (
-    INSERT INTO postroom.history_gaps VALUES ('{BEGAN}', 0, $16::float8, 'before', '') ON CONFLICT DO NOTHING
+WITH stored AS (SELECT coalesce(max(since), 0) AS since FROM postroom.history_gaps WHERE id = ($14::text[])[1]),
+allowed AS (SELECT FROM stored WHERE since < ($15::float8[])[1]), {_INSERT}, began AS (
+    INSERT INTO postroom.history_gaps VALUES ('{BEGAN}', 0, $19::float8, 'before', '') ON CONFLICT DO NOTHING
 ), gaps AS (
     INSERT INTO postroom.history_gaps SELECT new.*
-    FROM allowed, unnest($11::text[], $12::float8[], $13::float8[], $14::text[], $15::text[]) AS new {_OR_UPDATE_GAP}
+    FROM allowed, unnest($14::text[], $15::float8[], $16::float8[], $17::text[], $18::text[]) AS new {_OR_UPDATE_GAP}
 )
 SELECT since FROM stored
 """  # noqa: S608
 _REPLACE: Final = f"""
 WITH allowed AS (
-    SELECT WHERE (SELECT count(*) FROM postroom.history WHERE id = ANY($11::int8[])) = cardinality($11::int8[])
-), doomed AS (SELECT id FROM allowed, unnest($11::int8[]) AS id), {_DELETE}, {_INSERT}
+    SELECT WHERE (SELECT count(*) FROM postroom.history WHERE id = ANY($14::int8[])) = cardinality($14::int8[])
+), doomed AS (SELECT id FROM allowed, unnest($14::int8[]) AS id), {_DELETE}, {_INSERT}
 SELECT count(*) FROM allowed
 """  # noqa: S608
 _TRIM: Final = f"""
@@ -72,6 +77,15 @@ WITH doomed AS (
 INSERT INTO postroom.history_gaps SELECT '{TRIMMED}', 0, max(last), 'before', '' FROM deleted HAVING count(*) > 0
 {_OR_UPDATE_GAP} RETURNING 1
 """  # noqa: S608
+_BY_ID: Final = """
+SELECT segment, queue, last FROM unnest($1::text[]) wanted, LATERAL (
+    SELECT * FROM postroom.history_ranges
+    WHERE prefix = wanted AND {} AND last >= $3::float8 AND low <= $4::text AND (high IS NULL OR high >= $4) OFFSET 0
+) ranges
+WHERE (
+    SELECT position($6::bytea IN hashes) > 0 FROM postroom.history_keys
+    WHERE bucket = $5 AND segment = ranges.segment)
+"""
 _SIZE: Final = f"""
 SELECT sum(pg_total_relation_size(each))::int8,
     max(pg_stat_get_dead_tuples(each) / (pg_stat_get_live_tuples(each) + 10.0))
@@ -120,6 +134,13 @@ class PostgreSQLSegments:
         having = """SELECT segment FROM postroom.history_keys WHERE bucket = $3 AND position($4::bytea IN hashes) > 0
             AND segment >= (SELECT min(id + 0) FROM postroom.history WHERE last >= $1::float8)"""
         return self._run((f"{statement} AND id = ANY(ARRAY({having}))", (since, until, bucket_of(key), key)))
+
+    def candidates_by_id(
+        self, event_id: str, key: bytes, queue: str | None, since: float
+    ) -> list[tuple[int, str, float]]:
+        statement = _BY_ID.format("$2::text IS NULL" if queue is None else "queue = $2::text")
+        place = range_key(event_id)
+        return self._run((statement, (arrays.texts(prefixes(place)), queue, since, place, bucket_of(key), key)))
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:
         statement = "SELECT segment, body FROM postroom.history_bodies WHERE segment = ANY($1::int8[])"
@@ -191,4 +212,7 @@ def _columns(segments: Sequence[Segment]) -> tuple[arrays.Array, ...]:
         arrays.numbers([bucket for bucket, _, _ in keys]),
         arrays.numbers([id for _, id, _ in keys]),
         arrays.blobs([hashes for _, _, hashes in keys]),
+        arrays.texts([segment.prefix for segment in segments]),
+        arrays.texts([segment.low for segment in segments]),
+        arrays.texts([segment.high for segment in segments]),
     )

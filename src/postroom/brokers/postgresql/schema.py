@@ -262,6 +262,32 @@ CREATE TABLE postroom.history_gaps (
 """The tables of the history (``brokers/segments.py``). They have no version, so that the queues work without them if
 the role may not create tables and the migration has not run yet."""
 
+# The trigger keeps the table complete while release 0.5 writes the history. A range without an end has every id.
+HISTORY_RANGES: Final = """
+CREATE TABLE IF NOT EXISTS postroom.history_ranges (
+    segment bigint PRIMARY KEY,
+    last float8 NOT NULL,
+    queue text COLLATE "C" NOT NULL,
+    prefix text COLLATE "C" NOT NULL DEFAULT '',
+    low text COLLATE "C" NOT NULL DEFAULT '',
+    high text COLLATE "C"
+);
+CREATE INDEX IF NOT EXISTS history_by_prefix ON postroom.history_ranges (prefix, queue, last);
+CREATE OR REPLACE FUNCTION postroom.keep_ranges() RETURNS trigger LANGUAGE plpgsql AS $function$
+BEGIN
+    IF TG_OP = 'INSERT' THEN
+        INSERT INTO postroom.history_ranges VALUES (NEW.id, NEW.last, NEW.queue) ON CONFLICT DO NOTHING;
+    ELSE
+        DELETE FROM postroom.history_ranges WHERE segment = OLD.id;
+    END IF;
+    RETURN NULL;
+END
+$function$;
+CREATE OR REPLACE TRIGGER keep_ranges AFTER INSERT OR DELETE ON postroom.history
+FOR EACH ROW EXECUTE FUNCTION postroom.keep_ranges();
+INSERT INTO postroom.history_ranges SELECT id, last, queue FROM postroom.history ON CONFLICT DO NOTHING
+"""
+
 
 _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
 """Selects the schema's version, which is 0 if all tables were truncated."""
@@ -336,6 +362,9 @@ PERFORM set_config('lock_timeout', '1s', true);
 {steps}IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = '{schema}' AND tablename = 'history') THEN
 {HISTORY.strip()};
 END IF;
+IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = 'postroom.history'::regclass AND tgname = 'keep_ranges') THEN
+{HISTORY_RANGES.strip()};
+END IF;
 UPDATE postroom.version SET number = greatest(number, {VERSION});
 PERFORM set_config('lock_timeout', '200ms', true);
 {indexes}PERFORM set_config('lock_timeout', previous_timeout, true);
@@ -375,4 +404,6 @@ def is_table(schema: str, name: str) -> bool:
     """Returns whether this is one of the broker's tables, in any namespace."""
     if schema.partition("_")[0] != SCHEMA:
         return False
-    return name in re.findall(r"TABLE (?:IF NOT EXISTS )?postroom\.(\w+)", f"{TABLES}{UPGRADES}{HISTORY}")
+    return name in re.findall(
+        r"TABLE (?:IF NOT EXISTS )?postroom\.(\w+)", f"{TABLES}{UPGRADES}{HISTORY}{HISTORY_RANGES}"
+    )

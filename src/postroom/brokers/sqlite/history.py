@@ -1,5 +1,7 @@
 """The tables of the history, in an SQLite file of their own, so that writing them never locks the queues."""
 
+import json
+import math
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -9,7 +11,17 @@ from typing import Any, Final
 
 from msgspec.structs import astuple
 
-from postroom.brokers.segments import BEGAN, BUCKETS, TRIMMED, GapRow, Segment, bucket_of
+from postroom.brokers.segments import (
+    BEGAN,
+    BUCKETS,
+    NO_LIMIT,
+    TRIMMED,
+    GapRow,
+    Segment,
+    bucket_of,
+    prefixes,
+    range_key,
+)
 from postroom.errors import BrokerError
 
 from . import beside, faults
@@ -19,7 +31,10 @@ LOCK_TIMEOUT: Final = 5.0
 TRIM_TO: Final = 0.8  # of the size limit. The rest is for new segments, and for the journal of a transaction
 MAX_FILE: Final = 0.9
 
-_TABLES: Final = """
+VERSION: Final = 2
+
+# The triggers also keep ``history_ranges`` complete while release 0.5 writes to the file.
+_TABLES: Final = f"""
 PRAGMA auto_vacuum = FULL;
 BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS history (
@@ -35,9 +50,21 @@ CREATE TABLE IF NOT EXISTS history_keys (
 CREATE TABLE IF NOT EXISTS history_gaps (
     id TEXT PRIMARY KEY, since REAL NOT NULL, until REAL NOT NULL, kind TEXT NOT NULL, queues TEXT NOT NULL
 ) WITHOUT ROWID;
-PRAGMA user_version = 1;
+CREATE TABLE IF NOT EXISTS history_ranges (
+    segment INTEGER PRIMARY KEY, queue TEXT NOT NULL, last REAL NOT NULL, prefix TEXT NOT NULL DEFAULT '',
+    low TEXT NOT NULL DEFAULT '', high TEXT NOT NULL DEFAULT '{NO_LIMIT}'
+);
+CREATE INDEX IF NOT EXISTS history_by_prefix ON history_ranges (prefix, queue, last);
+CREATE TRIGGER IF NOT EXISTS add_range AFTER INSERT ON history BEGIN
+    INSERT INTO history_ranges (segment, queue, last) VALUES (new.id, new.queue, new.last);
+END;
+CREATE TRIGGER IF NOT EXISTS delete_range AFTER DELETE ON history BEGIN
+    DELETE FROM history_ranges WHERE segment = old.id;
+END;
+INSERT OR IGNORE INTO history_ranges (segment, queue, last) SELECT id, queue, last FROM history;
+PRAGMA user_version = {VERSION};
 COMMIT;
-"""
+"""  # noqa: S608
 
 _DELETE: Final = (
     "DELETE FROM history WHERE id = ?",
@@ -81,6 +108,19 @@ class SQLiteSegments:
             WHERE bucket = ?1 AND segment >= (SELECT min(+id) FROM history WHERE last >= ?3)
             AND instr(hashes, ?2) AND last >= ?3 AND first <= ?4"""
         return self._rows(statement, bucket_of(key), key, since, until)
+
+    def candidates_by_id(
+        self, event_id: str, key: bytes, queue: str | None, since: float
+    ) -> list[tuple[int, str, float]]:
+        statement = f"""SELECT segment, queue, last FROM history_ranges CROSS JOIN history_keys USING (segment)
+            WHERE prefix IN (SELECT value FROM json_each(?1)) AND {"?2 IS NULL" if queue is None else "queue = ?2"}
+            AND last >= ?3 AND ?4 BETWEEN low AND high AND bucket = ?5 AND instr(hashes, ?6)"""  # noqa: S608
+        place = range_key(event_id)
+        values = json.dumps(prefixes(place)), queue, since, place, bucket_of(key), key
+        with self._connection(create=False) as connection:
+            if connection is not None and connection.execute("PRAGMA user_version").fetchone()[0] >= VERSION:
+                return connection.execute(statement, values).fetchall()
+        return self.candidates(key, since, math.inf)  # The next write upgrades the file.
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:
         marks = ", ".join("?" * len(ids))
@@ -140,7 +180,7 @@ class SQLiteSegments:
                 self._create_file()
             with closing(sqlite3.connect(self._file, timeout=LOCK_TIMEOUT, isolation_level=None)) as connection:
                 ((version,),) = connection.execute("PRAGMA user_version")
-                if create and not version:
+                if create and version < VERSION:
                     connection.executescript(_TABLES)
                 yield connection if create or version else None
         except (OSError, sqlite3.Error) as error:
@@ -162,6 +202,8 @@ def _insert(connection: sqlite3.Connection, segments: Sequence[Segment]) -> None
         row = each.queue, each.first, each.last, each.hour, each.size
         id = connection.execute("INSERT INTO history VALUES (NULL, ?, ?, ?, ?, ?)", row).lastrowid
         connection.execute("INSERT INTO history_bodies VALUES (?, ?)", (id, each.body))
+        bounds = each.prefix, each.low, each.high, id
+        connection.execute("UPDATE history_ranges SET prefix = ?, low = ?, high = ? WHERE segment = ?", bounds)
         keys = [(bucket, id, hashes) for bucket, hashes in enumerate(each.keys) if hashes]
         connection.executemany("INSERT INTO history_keys VALUES (?, ?, ?)", keys)
 

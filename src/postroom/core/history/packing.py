@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.brokers.segments import BUCKETS, Segment
+from postroom.brokers.segments import BUCKETS, Segment, range_key
 from postroom.errors import BrokerError
 
 from .attempt import RecordedAttempt
@@ -39,7 +39,8 @@ def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterato
         ended = list(map(attrgetter("ended"), part))
         is_small = mergeable and len(part) < MAX_ATTEMPTS // 2 and len(encoded) < MAX_BYTES // 2
         hour = int(max(ended) // 3600) if is_small else None
-        yield Segment(part[0].queue, min(ended), max(ended), hour, _keys(part), zlib.compress(encoded, 1))
+        body = zlib.compress(encoded, 1)
+        yield Segment(part[0].queue, min(ended), max(ended), hour, _keys(part), body, *_id_range(part))
 
 
 def unpack(body: bytes, hint: str | None = None) -> list[RecordedAttempt]:
@@ -72,6 +73,15 @@ def kind_key(outcome: str | None, name: str | None) -> str:
 
 def hashed(key: str) -> bytes:
     return zlib.crc32(key.encode("utf-8", "backslashreplace")).to_bytes(4, "big")
+
+
+def _id_range(attempts: Sequence[RecordedAttempt]) -> tuple[str, str]:
+    """Returns the lowest and the highest ``range_key`` of the attempts' ids."""
+    ids = [attempt.id for attempt in attempts]
+    joined = "".join(ids)
+    if not joined.isascii() or "\0" in joined:  # Otherwise the keys sort as the ids do.
+        ids = list(map(range_key, ids))
+    return range_key(min(ids)), range_key(max(ids))
 
 
 def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:

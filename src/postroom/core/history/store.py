@@ -105,7 +105,11 @@ class HistoryStore:
             return [each for each in attempts if not before or each.ended < until - 2e-6 or each.cursor < before]
 
         for _ in range(MAX_RESTARTS):
-            candidates = self._tables.candidates(None if key is None else packing.hashed(key), since, until)
+            if id is None:
+                candidates = self._tables.candidates(None if key is None else packing.hashed(key), since, until)
+            else:
+                only_queue = next(iter(queues)) if queues is not None and len(queues) == 1 else None
+                candidates = self._tables.candidates_by_id(id, packing.hashed(id), only_queue, since)
             candidates = [each for each in candidates if queues is None or each[1] in queues]
             found = self._latest(candidates, id or stored or parent or name or outcome, select, limit)
             if found is not None:

@@ -4,6 +4,7 @@ RabbitMQ deletes only whole segments of 16 MB, so attempts can stay for weeks be
 the stream can confirm a guessed value of ``search_by`` by its hash.
 """
 
+import math
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -63,6 +64,11 @@ class StreamSegments:
                 for id, each in self._segments.items()
                 if (key is None or key in each.keys[bucket]) and each.last >= since and each.first <= until
             ]
+
+    def candidates_by_id(
+        self, event_id: str, key: bytes, queue: str | None, since: float
+    ) -> list[tuple[int, str, float]]:
+        return self.candidates(key, since, math.inf)
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:
         with self._lock:
