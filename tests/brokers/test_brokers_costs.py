@@ -8,10 +8,16 @@ from contextlib import closing
 
 import pytest
 
+from postroom.base.settings import HistoryOptions
 from postroom.base.wire.headers import KEY, URGENT
 from postroom.base.wire.message import Message, new_id, new_ids
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.connect import connect
+from postroom.brokers.segments import GapRow
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.store import HistoryStore
+from postroom.operate.events import dead
+from postroom.operate.events.interventions import retry_delayed_event
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import new_queue
@@ -23,6 +29,8 @@ DAY = 86400
 class SQLiteMeter:
     def __init__(self, folder, monkeypatch):
         self.url = f"sqlite:///{folder}/postroom.db"
+        with closing(connect(self.url)) as broker:
+            broker.declare("busy")
         self._steps = 0
         original = sqlite3.connect
 
@@ -114,13 +122,40 @@ def test_a_lookup_by_id_reads_no_other_event(meter):
                 broker.publish("busy", [event], delay, 30)
                 assert broker.find("busy", event.id).state is state
                 assert broker.find("idle", event.id) is None
+                assert broker.queues_with(event.id) == ["busy"]
+                assert retry_delayed_event(broker, "busy", event.id) == bool(delay)
                 assert broker.cancel("busy", event.id, False) is CancelOutcome.CANCELLED
-        broker.add_dead("busy", letters := events(1))
-        assert broker.find("busy", letters[0].id).state is EventState.DEAD
-        assert broker.dead_letter("busy", letters[0].id).id == letters[0].id
+        for move in (dead.requeue_dead_letters, dead.drop_dead_letters):
+            (letter,) = events(1)
+            broker.add_dead("busy", [letter])
+            assert broker.find("busy", letter.id).state is EventState.DEAD
+            assert broker.dead_letter("busy", letter.id).id == letter.id
+            assert list(dead.find_dead_letters(broker, "busy", [letter.id], print)) == [letter.id]
+            assert move(broker, ["busy"], dead.with_id(letter.id)) == 1
         assert broker.cancel("busy", new_id(), False) is CancelOutcome.TOO_LATE
 
     assert_constant(meter, look_up)
+
+
+def test_a_lookup_in_the_history_reads_no_other_segment(meter):
+    recorded = []
+
+    def record(meter, segments):
+        with closing(connect(meter.url)) as broker:
+            store = HistoryStore(broker, HistoryOptions())
+            ids = new_ids(segments * 100)
+            recorded.append(ids[0])
+            attempts = [RecordedAttempt("busy", id, time.time(), 0.5, "consumed") for id in ids]
+            packed = [store.pack(attempts[start : start + 100])[0] for start in range(0, len(ids), 100)]
+            store.append(packed, [GapRow(new_id(), time.time(), time.time(), "", "")])
+
+    def look_up(broker):
+        store = HistoryStore(broker, HistoryOptions())
+        for id in (recorded[0], recorded[-1]):
+            assert store.last_attempt("busy", id).id == id
+        assert store.last_attempt("busy", new_id()) is None
+
+    assert_constant(meter, look_up, record, few=40)
 
 
 def test_a_look_at_a_queue_reads_no_other_queue(meter):

@@ -89,14 +89,17 @@ def _is_leftover(facts: EventFacts, stored: StoredOutcome | None) -> bool:
 
 
 def _in_broker(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
-    try:
-        held = broker.look_in_hand(queue, event_id)
-    except MissingQueue:
-        return None
-    if held is not None:
-        state = EventState.RUNNING if held.running else EventState.READY
-        return EventFacts(state, attempt=held.attempt, error=held.error, progress=held.progress)
-    found = broker.find(queue, event_id)
+    """Returns what the broker knows. It asks a consumer only if one may hold the event."""
+    found = broker.find(queue, event_id) if broker.shows_events else None
+    if not broker.shows_events or (found is not None and found.state is EventState.IN_HAND):
+        try:
+            held = broker.look_in_hand(queue, event_id)
+        except MissingQueue:
+            return None
+        if held is not None:
+            state = EventState.RUNNING if held.running else EventState.READY
+            return EventFacts(state, attempt=held.attempt, error=held.error, progress=held.progress)
+        found = broker.find(queue, event_id)  # Its consumer may have settled it meanwhile.
     if found is None:
         return None
     headers = found.message.headers

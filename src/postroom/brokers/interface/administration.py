@@ -43,6 +43,10 @@ class Administration(ABC):
         """Makes the delayed events that ``which`` selects due now, and returns their number. An interruption neither
         loses nor duplicates an event."""
 
+    def make_due_by_id(self, queue: str, event_id: str) -> int:
+        """Like ``make_due``, for the events with this id."""
+        return self.make_due(queue, lambda event: event.id == event_id)
+
     @abstractmethod
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
         """Deletes the ready events, and the delayed ones if the broker knows their queue. Events that consumers hold

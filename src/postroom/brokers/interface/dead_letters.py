@@ -2,7 +2,7 @@
 
 import enum
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from postroom.base.wire.message import Message
 
@@ -26,16 +26,22 @@ class DeadLetters(ABC):
         A requeued letter goes to the end of its queue, with the headers of ``headers.revived``. The copy is confirmed
         before the dead letter is deleted."""
 
+    def sweep_dead_by_id(
+        self, queue: str, ids: Collection[str], judge: Callable[[Message], SweepAction]
+    ) -> dict[SweepAction, int]:
+        """Like ``sweep_dead``, for the letters with these ids. A broker with an index reads no others, so the number
+        of kept letters may lack them."""
+        return self.sweep_dead(queue, lambda letter: judge(letter) if letter.id in ids else SweepAction.KEEP)
+
     def dead_letter(self, queue: str, event_id: str) -> Message | None:
         """Returns the latest dead letter with this id, or None."""
         found: list[Message] = []
 
         def look(letter: Message) -> SweepAction:
-            if letter.id == event_id:
-                found[:] = [letter]
+            found[:] = [letter]
             return SweepAction.KEEP
 
-        self.sweep_dead(queue, look)
+        self.sweep_dead_by_id(queue, [event_id], look)
         return found[0] if found else None
 
     def risk_of_sweeping(self, queue: str) -> str | None:

@@ -108,8 +108,13 @@ class Inspection(DeadLetters):
 
     @abstractmethod
     def find(self, queue: str, event_id: str) -> Browsed | None:
-        """Returns an event with its state, or None if it is not here. May be slow on a long queue. Raises
-        BrokerError."""
+        """Returns an event with its state, or None if it is not here. Without ``shows_events``, it may be slow on a
+        long queue. Raises BrokerError."""
+
+    def queues_with(self, event_id: str) -> list[str] | None:
+        """Returns the queues that have an event or a dead letter with this id, or None if the broker has no index of
+        ids. Raises BrokerError."""
+        return None
 
     @abstractmethod
     def peek(self, queue: str, limit: int) -> list[Message]:
@@ -118,6 +123,10 @@ class Inspection(DeadLetters):
     @abstractmethod
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         """Returns the next ``limit`` delayed events with the seconds until each is due, without removing them."""
+
+    def browse_by_id(self, queue: str, event_id: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+        """Like ``browse``, for the events with this id. A broker with an index reads no others."""
+        self.browse(queue, state, lambda event: event.message.id == event_id and visit(event))
 
     def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
         """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true. The ready ones include

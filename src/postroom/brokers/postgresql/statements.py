@@ -267,6 +267,22 @@ SELECT * FROM (
     SELECT 'dead', NULL::float8, {_MESSAGE}, NULL, seq, NULL::bigint FROM {_DEAD_WITH_ID}
     ORDER BY seq DESC LIMIT 1) dead
 """,  # noqa: S608
+    with_id=f"""
+SELECT state, due, {_MESSAGE}, seq, lane IS NULL FROM ({FIND}) found (state, due, {_MESSAGE}, lane, seq)
+""",  # noqa: S608
+    dead_with_id=f"SELECT seq, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq",  # noqa: S608
+    # The index of delayed events begins with the lane, so this skips from one lane that has any to the next.
+    queues_with_id=f"""
+WITH RECURSIVE lanes (name) AS (
+    (SELECT lane FROM postroom.delayed ORDER BY lane LIMIT 1)
+    UNION ALL
+    SELECT (SELECT lane FROM postroom.delayed WHERE lane > name ORDER BY lane LIMIT 1) FROM lanes WHERE name <> ''
+)
+SELECT split_part(lane, '#', 1) FROM {with_id("events", "$1")} e
+UNION SELECT queue FROM {with_id("dead", "$1")} d
+UNION SELECT split_part(name, '#', 1) FROM lanes, LATERAL (
+    SELECT FROM postroom.delayed WHERE lane = name AND id >= $1 AND id <= $1 ORDER BY id LIMIT 1) d
+""",  # noqa: S608
     last_ready=f"""
 SELECT max((SELECT max(seq) FROM postroom.events e WHERE e.lane = wanted.lane)) FROM {_LANES}
 """,  # noqa: S608

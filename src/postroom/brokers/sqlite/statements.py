@@ -17,6 +17,11 @@ _MESSAGE: Final = "id, body, headers, published"
 _DEAD_SESSIONS: Final = "(SELECT id FROM holds WHERE NOT alive(lock))"
 _EVENTS_WITH_ID: Final = f"events INDEXED BY events_by_id WHERE id = ?2 AND queue = {_QUEUE}"
 _DEAD_WITH_ID: Final = f"dead INDEXED BY dead_by_id WHERE id = ?2 AND queue = {_QUEUE}"
+_FOUND: Final = f"""
+CASE WHEN state = {DELAYED} AND due > {_NOW} THEN 'delayed'
+     WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
+due - {_NOW}, {_MESSAGE}"""
+"""The columns of ``Statements.find``."""
 
 
 def _first(state: int, place: str, more: str = "") -> str:
@@ -89,13 +94,17 @@ SELECT {_MESSAGE} FROM (
     dead_letter=f"SELECT {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1",  # noqa: S608
     find=f"""
 SELECT * FROM (
-    SELECT CASE WHEN state = {DELAYED} AND due > {_NOW} THEN 'delayed'
-                WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
-           due - {_NOW}, {_MESSAGE}
+    SELECT {_FOUND}
     FROM {_EVENTS_WITH_ID} ORDER BY state <> {IN_HAND}, state <> {DELAYED}, state, seq LIMIT 1)
 UNION ALL SELECT * FROM (
     SELECT 'dead', NULL, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1)
 """,  # noqa: S608
+    with_id=f"SELECT {_FOUND}, seq, state = {DELAYED} FROM {_EVENTS_WITH_ID} ORDER BY seq",  # noqa: S608
+    dead_with_id=f"SELECT seq, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq",  # noqa: S608
+    queues_with_id="""
+SELECT name FROM queues
+WHERE id IN (SELECT queue FROM events WHERE events.id = ?1 UNION ALL SELECT queue FROM dead WHERE dead.id = ?1)
+""",
     last_ready="SELECT max(seq) FROM events WHERE ?1 IS NOT NULL",
     next_ready=f"""
 SELECT * FROM ({_next(READY, "ready")} UNION ALL {_next(BLOCKED, "blocked")}

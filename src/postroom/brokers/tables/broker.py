@@ -3,7 +3,7 @@
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.wire.headers import NOT_BEFORE, revived
-from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.message import Headers, Message, may_be_id
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
@@ -59,6 +59,13 @@ class Statements(Struct, frozen=True, kw_only=True):
     find: str
     """(queue, event id) For each event with this id: its ``EventState``, the seconds until it is due or NULL, and
     its message. A dead letter comes last."""
+    with_id: str
+    """(queue, event id) Like ``find``, but for all such events and no dead letters. Each row ends with the event's
+    number, and whether it is stored among the delayed ones."""
+    dead_with_id: str
+    """(queue, event id) The dead letters with this id, oldest first: number, message."""
+    queues_with_id: str
+    """(event id) The names of the queues that have an event or a dead letter with this id."""
     last_ready: str
     """(queue) The highest number of an event that is ready or in hand."""
     next_ready: str
@@ -226,12 +233,25 @@ class TableBroker(Broker):
 
     def find(self, queue: str, event_id: str) -> Browsed | None:
         """Returns an event with its state. If several events have the id, prefers one that is not dead."""
-        for row in self._rows(self.statements.find, queue, event_id):
-            state, due, *columns = row[:6]
-            if state == EventState.READY:
-                return found_ready(message(*columns), time.time())
-            return Browsed(EventState(state), message(*columns), max(0.0, due or 0.0))
-        return None
+        rows = self._rows(self.statements.find, queue, event_id)
+        return _found(rows[0]) if rows else None
+
+    def queues_with(self, event_id: str) -> list[str]:
+        return [name for (name,) in self._rows(self.statements.queues_with_id, event_id)]
+
+    def browse_by_id(self, queue: str, event_id: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+        if not may_be_id(queue, event_id):
+            return
+        if state is EventState.DEAD:
+            events = [Browsed(state, letter) for _, letter in self._dead_with_id(queue, event_id)]
+        else:
+            events = [_found(row) for row in self._rows(self.statements.with_id, queue, event_id)]
+        states = (state, EventState.IN_HAND) if state is EventState.READY else (state,)
+        any(visit(event) for event in events if event.state in states)
+
+    def _dead_with_id(self, queue: str, event_id: str) -> list[Stored]:
+        rows = self._rows(self.statements.dead_with_id, queue, event_id)
+        return [(number, message(*rest)) for number, *rest in rows]
 
     # Changes.
 
@@ -268,22 +288,52 @@ class TableBroker(Broker):
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         total = 0
         for page in self._delayed_pages(queue):
-            chosen = [stored for delay, stored in page if delay > 0 and which(stored[1])]
-            if chosen:
-                due = self._change(self.statements.make_due, chosen)
-                self._notify(queue, due)
-                total += due
+            total += self._end_delays(queue, [stored for delay, stored in page if delay > 0 and which(stored[1])])
         in_place = [(number, event) for _, (number, event) in self._retrying_in_place(queue) if which(event)]
-        for _, event in in_place:
+        return total + self._end_delays_in_place(queue, in_place)
+
+    def make_due_by_id(self, queue: str, event_id: str) -> int:
+        if not may_be_id(queue, event_id):
+            return 0
+        delayed: list[Stored] = []
+        in_place: list[Stored] = []
+        for *row, number, is_stored_as_delayed in self._rows(self.statements.with_id, queue, event_id):
+            event = _found(row)
+            if event.state is EventState.DELAYED:
+                (delayed if is_stored_as_delayed else in_place).append((number, event.message))
+        return self._end_delays(queue, delayed) + self._end_delays_in_place(queue, in_place)
+
+    def _end_delays(self, queue: str, events: Sequence[Stored]) -> int:
+        if not events:
+            return 0
+        due = self._change(self.statements.make_due, events)
+        self._notify(queue, due)
+        return due
+
+    def _end_delays_in_place(self, queue: str, events: Sequence[Stored]) -> int:
+        for _, event in events:
             event.headers[NOT_BEFORE] = 0  # its line sees that at its next check
-        return total + (self._set_headers(queue, in_place) if in_place else 0)
+        return self._set_headers(queue, events) if events else 0
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Takes the action that ``judge`` returns for each dead letter, page by page, and returns the count of each
         action. If ``judge`` raises, its page is unchanged and earlier pages stay done. A letter that a concurrent
         sweep has removed counts as kept."""
+        return self._sweep(queue, self._dead_pages(queue, REQUEUE_BATCH_SIZE), judge)
+
+    def sweep_dead_by_id(
+        self, queue: str, ids: Collection[str], judge: Callable[[Message], SweepAction]
+    ) -> dict[SweepAction, int]:
+        letters = [letter for id in set(ids) if may_be_id(queue, id) for letter in self._dead_with_id(queue, id)]
+        letters.sort(key=itemgetter(0))
+        starts = range(0, len(letters), REQUEUE_BATCH_SIZE)
+        return self._sweep(queue, (letters[start : start + REQUEUE_BATCH_SIZE] for start in starts), judge)
+
+    def _sweep(
+        self, queue: str, pages: Iterable[list[Stored]], judge: Callable[[Message], SweepAction]
+    ) -> dict[SweepAction, int]:
         counts = dict.fromkeys(SweepAction, 0)
-        for page in self._dead_pages(queue, REQUEUE_BATCH_SIZE):
+        for page in pages:
             judged = [(number, letter, judge(letter)) for number, letter in page]
             dropped = [(number, letter) for number, letter, action in judged if action is SweepAction.DROP]
             again = [
@@ -343,3 +393,11 @@ class TableBroker(Broker):
         while rows := self._rows(select, queue, *seen, highest, limit):
             seen = rows[-1][: len(seen)]
             yield rows
+
+
+def _found(row: Sequence[Any]) -> Browsed:
+    """Returns the event in a row of ``Statements.find``."""
+    state, due, *columns = row[:6]
+    if state == EventState.READY:
+        return found_ready(message(*columns), time.time())
+    return Browsed(EventState(state), message(*columns), max(0.0, due or 0.0))

@@ -84,6 +84,6 @@ def _own_row(erasure: Erasure, queue: str, event_id: str) -> Kept | None:
 
 
 def _drop_dead_flow(erasure: Erasure, queue: str, event_id: str) -> None:
-    swept = erasure.broker.sweep_dead(queue, lambda its: SweepAction.DROP if its.id == event_id else SweepAction.KEEP)
+    swept = erasure.broker.sweep_dead_by_id(queue, [event_id], lambda _: SweepAction.DROP)
     if swept.get(SweepAction.DROP) and (stored := results_beside(erasure.broker, queue)) is not None:
         stored.forget_dead([event_id])

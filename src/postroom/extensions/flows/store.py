@@ -179,7 +179,7 @@ class FlowStore:
 
     def make_due(self, flow: str) -> None:
         """Makes a flow's delayed event ready. That replaces a wake-up if release 0.2 has stored no event."""
-        self.call(lambda: self.broker.make_due(self.queue, lambda message: message.id == flow))
+        self.call(lambda: self.broker.make_due_by_id(self.queue, flow))
 
     def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
         """Publishes what ``messages`` returns, which is called for each try. It bypasses the outbox, and the

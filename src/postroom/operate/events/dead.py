@@ -4,7 +4,7 @@ A *chooser* selects letters. ``progress`` is called with the number of letters r
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import sha256
@@ -38,6 +38,16 @@ MAX_LISTED: Final = 100
 PREVIEW_SIZE: Final = 300
 
 
+class _AmongIds(Struct, frozen=True):
+    """A chooser that selects only letters with these ids, so that the others need not be read."""
+
+    ids: frozenset[str]
+    choose: LetterChooser
+
+    def __call__(self, message: Message) -> bool:
+        return message.id in self.ids and self.choose(message)
+
+
 def choose_dead_letters(
     *,
     ids: Iterable[str] | None = None,
@@ -53,8 +63,6 @@ def choose_dead_letters(
     ``name`` may contain ``*``. ``error`` and ``payload`` are texts that they contain; with ``whole``, the latter must
     be a whole value. ``group`` is an ``error_group_id``, and ``until`` the latest time at which they have died."""
     choosers: list[LetterChooser] = []
-    if ids is not None:
-        choosers.append(with_id(*ids))
     if until is not None:
         choosers.append(lambda message: (h.moment(message.headers, h.DIED) or 0.0) <= until)
     if name is not None:
@@ -65,12 +73,15 @@ def choose_dead_letters(
         choosers.append(_with_payload(payload, whole))
     if group is not None:
         choosers.append(_in_group(group))
-    return lambda message: all(choose(message) for choose in choosers)
+
+    def meets_all(message: Message) -> bool:
+        return all(choose(message) for choose in choosers)
+
+    return meets_all if ids is None else _AmongIds(frozenset(ids), meets_all)
 
 
 def with_id(*ids: str) -> LetterChooser:
-    wanted = frozenset(ids)
-    return lambda message: message.id in wanted
+    return choose_dead_letters(ids=ids)
 
 
 def _with_error(text: str) -> LetterChooser:
@@ -126,7 +137,11 @@ def find_dead_letters(
                 if len(copies) < MAX_COPIES:
                     copies.append(message)
 
-    sweep(broker, [queue], look, progress)
+    if broker.shows_events:
+        sweep(broker, [queue], look, progress, beginnings)
+    if not all(beginning in by_id for beginning, by_id in found.items()):
+        found = {beginning: {} for beginning in beginnings}
+        sweep(broker, [queue], look, progress)
     letters = {}
     for beginning, by_id in found.items():
         if not by_id:
@@ -263,15 +278,20 @@ def move(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, action: SweepAction, progress: Progress
 ) -> int:
     """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
-    return sweep(broker, queues, lambda _, message: action if choose(message) else None, progress)[action]
+    ids = choose.ids if isinstance(choose, _AmongIds) else None
+    return sweep(broker, queues, lambda _, message: action if choose(message) else None, progress, ids)[action]
 
 
 def sweep(
-    broker: Broker, queues: Iterable[str], judge: Callable[[str, Message], SweepAction | None], progress: Progress
+    broker: Broker,
+    queues: Iterable[str],
+    judge: Callable[[str, Message], SweepAction | None],
+    progress: Progress,
+    ids: Collection[str] | None = None,
 ) -> Counter[SweepAction]:
-    """Calls ``judge`` with each dead letter of these queues and applies the action that it returns; None keeps the
-    letter. A dead flow is forgotten when its letter is dropped. Returns how many letters got each action. Raises
-    BrokerError."""
+    """Calls ``judge`` with each dead letter of these queues, or only with those that have one of the ``ids``, and
+    applies the action that it returns; None keeps the letter. A dead flow is forgotten when its letter is dropped.
+    Returns how many letters got each action. Raises BrokerError."""
     counts: Counter[SweepAction] = Counter()
     seen = 0
 
@@ -289,8 +309,10 @@ def sweep(
         stored = results_beside(broker, queue)
         flows = stored is not None and stored.has_any()
         dropped: list[str] = []
-
-        counts.update(broker.sweep_dead(queue, partial(judged, queue, dropped if flows else None)))
+        decide = partial(judged, queue, dropped if flows else None)
+        counts.update(
+            broker.sweep_dead(queue, decide) if ids is None else broker.sweep_dead_by_id(queue, ids, decide)
+        )
         if stored is not None:
             stored.forget_dead(dropped)
     return counts

@@ -156,7 +156,7 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
             store.abandon(flow_id, row.step, row.source)
     store.arm(flow_id, after)
     if stored.state is FlowState.DEAD:
-        broker.sweep_dead(queue, lambda letter: SweepAction.DROP if letter.id == flow_id else SweepAction.KEEP)
+        broker.sweep_dead_by_id(queue, [flow_id], lambda _: SweepAction.DROP)
 
 
 def count_flows(

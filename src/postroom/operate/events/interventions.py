@@ -18,7 +18,7 @@ def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
 
 def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:
     """Makes a delayed event due now. Returns whether it was delayed."""
-    return broker.make_due(queue, lambda message: message.id == event_id) > 0
+    return broker.make_due_by_id(queue, event_id) > 0
 
 
 def retry_failed_events(broker: Broker, queue: str) -> int:

@@ -317,7 +317,9 @@ class _Search:
                 ended = "late"
             return bool(ended)
 
-        if now < self._until:
+        if self._query.event and self._broker.shows_events:
+            self._broker.browse_by_id(queue, self._query.event, state, visit)
+        elif now < self._until:
             self._broker.browse(queue, state, visit)
         else:
             ended = "late"

@@ -167,17 +167,33 @@ def _without_queue(broker: Broker, event: str) -> EventStory:
 def _resolve(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
     """Returns the queue and the whole id of the event whose id is this text, or else begins with it; None if there is
     none. An empty ``queue`` searches all. Raises PostroomError if there are several."""
-    hits = search_events(
-        broker, SearchQuery(beginning, queue, readable=lambda _: False, any_prefix=True), 50, seconds
-    ).hits
-    whole = {(hit.queue, hit.id) for hit in hits if hit.id == beginning}
-    whole = whole or set(_kept(broker, [queue] if queue else known_queues(broker), beginning))
-    found = sorted(whole or {(hit.queue, hit.id) for hit in hits if hit.id.startswith(beginning)})
+    found = sorted(_by_index(broker, queue, beginning) or _by_search(broker, queue, beginning, seconds))
     if len(found) > 1:
         those = " and ".join(f"{event!r} of {queue}" for queue, event in found[:2])
         missing = "more of the id" if len({its for its, _ in found}) == 1 else "the queue and more of the id"
         raise PostroomError(f"several jobs match, {those} among them: give {missing}")
     return found[0] if found else None
+
+
+def _by_index(broker: Broker, queue: str, event: str) -> set[tuple[str, str]]:
+    """Returns ``(queue, event)`` for each queue that has this whole id, or nothing if the broker has no index."""
+    queues = broker.queues_with(event) if event and may_be_id(queue, event) else None
+    if queues is None:
+        return set()
+    with suppress(PostroomError):  # The story names this gap.
+        attempts = store_of(broker).find(id=event, queues=[queue] if queue else None)
+        queues += [attempt.queue for attempt in attempts]
+    found = {(name, event) for name in queues if queue in ("", name)}
+    return found or set(_kept(broker, [queue] if queue else known_queues(broker), event))
+
+
+def _by_search(broker: Broker, queue: str, beginning: str, seconds: float) -> set[tuple[str, str]]:
+    """Returns the queues and ids of the events whose id is this text, or else of those whose id begins with it."""
+    query = SearchQuery(beginning, queue, readable=lambda _: False, any_prefix=True)
+    hits = search_events(broker, query, 50, seconds).hits
+    whole = {(hit.queue, hit.id) for hit in hits if hit.id == beginning}
+    whole = whole or set(_kept(broker, [queue] if queue else known_queues(broker), beginning))
+    return whole or {(hit.queue, hit.id) for hit in hits if hit.id.startswith(beginning)}
 
 
 def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, str]]:
