@@ -517,6 +517,9 @@ class MemorySession(Session):
     def key_backlog(self, queue: str) -> KeyBacklog | None:
         return self.keyed[queue].backlog if queue in self.keyed else None
 
+    def queues_with_key_backlog(self) -> list[str]:
+        return [queue for queue, keyed in self.keyed.items() if keyed.backlog.waiting]
+
     async def owed(self, queue: str) -> int:
         return 0  # deliveries never stall: they arrive in the loop's next iteration
 

@@ -189,6 +189,10 @@ class Session(ABC):
         """Returns the recent state of the queue's lines, or None if it has none."""
         return None
 
+    def queues_with_key_backlog(self) -> list[str]:
+        """Returns the queues in whose lines events wait, for this session or for another."""
+        return []
+
     @abstractmethod
     async def owed(self, queue: str) -> int:
         """Returns how many ready events of ``queue`` this session should be receiving now, so that a stalled

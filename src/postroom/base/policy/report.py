@@ -189,6 +189,7 @@ class WorkerReport(Struct, frozen=True):
     batched: int = 0  # the events of running batches, besides the first of each
     bottleneck: str = ""  # a ``Bottleneck``, possibly of a later release, while all its slots are in use
     keys: KeyBacklog | None = None  # None unless the broker keeps the queue's events in lines
+    also: list[str] = []  # on the wire, further queues that it stands for; see ``brokers/merged_reports.py``
 
     @property
     def started(self) -> int:

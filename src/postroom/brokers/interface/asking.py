@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from postroom.base.policy.report import InHand, WorkerReport, complete
 from postroom.base.wire.states import CancelOutcome
+from postroom.brokers.merged_reports import ACCEPTS_MERGED, expanded
 from postroom.brokers.questions import (
     ANSWER_TIMEOUT,
     Answer,
@@ -40,13 +41,13 @@ class Asking(ABC):
         found: dict[tuple[str, str, str], WorkerReport] = {}
 
         def take(consumer: str, answer: Answer) -> bool:
-            for report in answer if isinstance(answer, list) else ():
+            for report in expanded(answer) if isinstance(answer, list) else ():
                 if report.queue in expected:
                     found[consumer, report.consumer, report.queue] = report
             return not everyone and complete(list(found.values()), expected)
 
         if expected:
-            self.ask(list(expected), seconds, take)
+            self.ask([ACCEPTS_MERGED, *expected], seconds, take)
         return list(found.values())
 
     def look_in_hand(self, queue: str, event_id: str) -> InHand | None:

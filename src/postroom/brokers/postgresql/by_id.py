@@ -3,9 +3,6 @@
 They lack the lane, so that no claim can prefer them to the primary key. Generated ids grow with time, so new entries
 are appended, and whole pages become free. They have only the beginning of an id, because other programs may choose
 ids that are too long for an index.
-
-An ordinary build blocks publishers. So an upgrade only builds them on a small table that it can lock at once, and
-otherwise leaves them to ``indexes.py``. Every statement also works without them.
 """
 
 from typing import Final

@@ -195,7 +195,8 @@ class Connection:
 
         - the result of ``lanes.notification``, or a queue's name, which wakes all consumers of the queue
         - ``QUEUE#lines``, which makes the queue's consumers look at its lines
-        - ``due SECONDS``, which makes all consumers check for delayed events then
+        - ``due SECONDS``, which makes the leader check for delayed events then
+        - ``#question SESSION`` and ``#subscribers QUEUE`` (see ``lanes``)
         - an empty string, which makes all consumers poll for changes"""
         with suppress(psycopg.Error):  # consumers also poll
             if len(payloads) == 1:

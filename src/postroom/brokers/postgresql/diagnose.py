@@ -173,7 +173,7 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
     for index in indexes.missing(connection):
         yield Finding.warning(
             "tables",
-            f"the index {index.name} is not built yet, so looking up a job by its id reads the whole table",
+            f"the index {index.name} is not built yet, so lookups and polls cost more than they need to",
             "a worker builds it if its role owns the tables and no pooler is in between. Otherwise let their owner"
             f" run, outside a transaction:  {';  '.join(index.statements)}",
         )

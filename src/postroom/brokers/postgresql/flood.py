@@ -3,7 +3,6 @@
 A NOTIFY wakes the server process of every listening session, so its cost grows with the number of consumers. While
 notifications are frequent, polling is cheaper. It also delays events little if many sessions take turns at it."""
 
-from collections.abc import Iterable
 from typing import Final
 
 FLOOD_SIZE: Final = 50
@@ -21,6 +20,7 @@ class Flood:
 
     def __init__(self) -> None:
         self._count = 0
+        self._queues_with_few: set[str] = set()
         self._window_ends = self._lasts_until = 0.0
 
     def add(self, now: float, notifications: int) -> None:
@@ -30,6 +30,13 @@ class Flood:
         if self._count >= FLOOD_SIZE:
             self._lasts_until = now + POLLING_PERIOD
 
-    def prefers_polling(self, now: float, subscribers: Iterable[int]) -> bool:
-        """Returns whether the session should not listen, given the number of subscribers of each of its queues."""
-        return now < self._lasts_until and all(sessions >= MIN_SESSIONS for sessions in subscribers)
+    def count_subscribers(self, queue: str, sessions: int | None) -> None:
+        """Notes how many sessions subscribe to a queue, or with None that this one does not."""
+        if sessions is not None and sessions < MIN_SESSIONS:
+            self._queues_with_few.add(queue)
+        else:
+            self._queues_with_few.discard(queue)
+
+    def prefers_polling(self, now: float) -> bool:
+        """Returns whether the session should not listen."""
+        return now < self._lasts_until and not self._queues_with_few

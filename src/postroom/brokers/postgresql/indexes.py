@@ -1,4 +1,4 @@
-"""Builds the indexes by id that an upgrade has left out, without blocking anybody (see ``by_id.py``)."""
+"""Builds the ``OPTIONAL_INDEXES`` that an upgrade has left out, without blocking anybody."""
 
 import logging
 from contextlib import closing
@@ -10,9 +10,9 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
 
-from .by_id import ID_INDEXES
 from .connection import Connection, Server
 from .namespace import lock_number, within
+from .schema import OPTIONAL_INDEXES
 
 log = logging.getLogger("postroom.postgresql")
 
@@ -34,12 +34,12 @@ class MissingIndex(Struct, frozen=True):
 
 
 def missing(connection: Connection) -> list[MissingIndex]:
-    """Returns the indexes by id that do not exist, or are not complete. Raises psycopg.Error."""
+    """Returns the optional indexes that do not exist, or are not complete. Raises psycopg.Error."""
     schema = connection.server.schema
     found = []
-    for name, is_ours in connection.execute(_MISSING, (schema, list(ID_INDEXES))):
+    for name, is_ours in connection.execute(_MISSING, (schema, list(OPTIONAL_INDEXES))):
         drop = f"DROP INDEX CONCURRENTLY IF EXISTS postroom.{name}"
-        create = f"CREATE INDEX CONCURRENTLY {name} ON {ID_INDEXES[name]}"
+        create = f"CREATE INDEX CONCURRENTLY {name} ON {OPTIONAL_INDEXES[name]}"
         found.append(MissingIndex(name, [within(drop, schema), within(create, schema)], is_ours))
     return found
 
@@ -65,7 +65,7 @@ def _build(server: Server) -> None:
                     connection.maintain(statement)
     except (psycopg.Error, PostroomError) as error:
         log.warning(
-            "an index in %s could not be built (%s), so looking up a job is slow: see postroom doctor",
+            "an index in %s could not be built (%s), so some queries are slow: see postroom doctor",
             server.shown,
             error,
         )

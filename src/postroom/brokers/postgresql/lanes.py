@@ -25,6 +25,11 @@ SUFFIXES: Final = (*map(str, range(SHARDS)), URGENT, *(f"{shard}{URGENT}" for sh
 LINES: Final = "#lines"
 """Follows a queue's name in the subscriptions, claims and notifications that concern its lines. It names no lane."""
 
+QUESTION: Final = "#question"
+"""Begins the notification for the session, whose id follows, that a question waits for."""
+SUBSCRIBERS: Final = "#subscribers"
+"""Begins the notification that sessions have joined or left the queue whose name follows, or else many queues."""
+
 _LANES_IN_NUMBER: Final = 64
 _INDEXES: Final = {suffix: index for index, suffix in enumerate(("", *SUFFIXES))}
 

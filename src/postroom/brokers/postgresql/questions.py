@@ -8,6 +8,7 @@ from typing import Final
 from postroom.brokers.questions import AnswerCallback, Question
 from postroom.brokers.tables import answers
 
+from .lanes import QUESTION
 from .link import Link
 from .schema import NOW
 
@@ -34,15 +35,16 @@ def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float,
     """Sends the question to these sessions, and passes their answers to ``take``. Polls until ``take`` returns true,
     all have answered, or ``seconds`` have passed (see ``POOLER_ALLOWANCE``), and then deletes the questions that are
     left."""
+    if not sessions:
+        return
     asker = secrets.token_hex(8)
     began = time.monotonic()
-    words = (None, None, None) if isinstance(question, list) else (question.queue, question.event, question.how)
     left, pause = len(sessions), 0.002
     with link.use() as connection:
         if connection.execute(_ANY_POOLED, (sessions,)):
             seconds += POOLER_ALLOWANCE
-        connection.execute(_ASK, (sessions, seconds, asker, *words))
-        connection.notify("")
+        connection.execute(_ASK, (sessions, seconds, asker, *answers.fields(question)))
+        connection.notify(*(f"{QUESTION} {session}" for session in sessions))
     try:
         while left > 0 and time.monotonic() < began + seconds:
             time.sleep(pause)

@@ -229,8 +229,16 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.lines (
 columns, because ALTER TABLE waits for all transactions that use the table. Write ``IF NOT EXISTS``: if all tables are
 truncated, the version is lost, and all upgrades run again."""
 
+ARRIVAL_INDEX: Final = "events_by_arrival"
+OPTIONAL_INDEXES: Final = {
+    **ID_INDEXES,
+    ARRIVAL_INDEX: "postroom.events (xid) WHERE xid > '1'",  # Only ``poll.ARRIVED`` has this condition.
+    "queues_paused": "postroom.queues (name) WHERE paused",
+}
+"""The table and the key of each index that only saves time, by its name. An ordinary build blocks publishers, so an
+upgrade builds one only on a small table that it can lock at once, and otherwise leaves it to ``indexes.py``."""
 SMALL_TABLE: Final = 8 << 20
-"""The bytes up to which an upgrade builds a table's index by id itself."""
+"""The bytes up to which an upgrade builds a table's optional indexes itself."""
 
 HISTORY: Final = """
 CREATE TABLE postroom.history (
@@ -344,7 +352,7 @@ def upgrade(schema: str) -> str:
         f"IF ({_VERSION}) <= {step} THEN\n" + "".join(f"{each.strip()};\n" for each in UPGRADES[step]) + "END IF;\n"
         for step in range(1, VERSION)
     )
-    indexes = "".join(_index_if_quick(schema, name, target) for name, target in ID_INDEXES.items())
+    indexes = "".join(_index_if_quick(schema, name, target) for name, target in OPTIONAL_INDEXES.items())
     # A table lock blocks all publishers, even while it is only waiting for a long transaction. Hence the timeout.
     statement = f"""DO $upgrade$
 DECLARE

@@ -8,15 +8,13 @@ import logging
 import math
 import random
 import time
-from contextlib import suppress
+from collections.abc import Iterable
 from functools import partial
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final, cast
 
 import psycopg
 
-from postroom.base.wire.reply import Reply
-from postroom.brokers.questions import Question, event_question
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.brokers.tables.claims import LEASE, Lost
@@ -25,17 +23,18 @@ from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 
-from . import claims, indexes, line_statements, liveness, turn
+from . import claims, indexes, line_statements, liveness, poll, turn
 from .connection import Connection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
 from .faults import explain, is_permanent
 from .flood import Flood
-from .lanes import LINES, is_called, lanes, notification, queue_of
+from .lanes import LINES, QUESTION, SUBSCRIBERS, is_called, lanes, notification, queue_of
 from .lines import PostgreSQLLines
 from .link import Listening
 from .namespace import lock_number
-from .schema import DECLARE
+from .round_trip import Result
+from .schema import ARRIVAL_INDEX, DECLARE
 from .sweep import Sweep
 from .turn import Change, Claim, Subscription, Turn
 
@@ -57,6 +56,9 @@ PROMOTE_BATCH_SIZE: Final = 500
 OVERDUE: Final = 10.0
 """Searches for due events normally go back only this many seconds. Once in this interval a search covers all events,
 to find those that were committed long after they were due."""
+LEADER_GRACE: Final = 0.25
+"""Only the leader, which is the oldest session, wakes up when a delayed event is due. Another session makes the event
+ready if its poll finds it overdue by so many seconds."""
 RENEWAL_GRACE: Final = 5.0
 """Seconds that other sessions get to reconnect or renew their leases after the database was unavailable."""
 SILENCE_WITH_KEYS: Final = 2 / 3
@@ -66,7 +68,7 @@ MIN_TIMEOUT: Final = 2.0
 """The minimum seconds that the server gets for an answer, because this process may have been suspended."""
 
 
-class PostgreSQLThread(SessionThread):
+class PostgreSQLThread(SessionThread[Subscription]):
     """The ``SessionThread`` for PostgreSQL. A lost connection invalidates all deliveries. The next connection
     registers a new session, which adopts the claims that have not been released meanwhile, and redelivers their
     events."""
@@ -90,7 +92,11 @@ class PostgreSQLThread(SessionThread):
         self._incomplete: dict[str, object] = {}  # the states of the lines that the last sweep has doubted
         self._flood = Flood()
         self._phase = random.uniform(0, FAST_POLL_INTERVAL)  # Sessions take turns instead of polling together.
-        self._subscriptions: dict[str, Subscription] = {}
+        self._has_arrival_index = False
+        self._is_leader = False
+        self._fleet: int | None = None  # changes whenever a session comes or goes
+        self._stale_ranks: set[str] = set()  # the queues whose subscribers the next poll counts again
+        self._paused: set[str] = set()  # the paused queues at the last poll
         self._in_hand: dict[int, Claim] = {}
         self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
         self._busy_at = time.monotonic()  # when the session last held an event
@@ -103,7 +109,7 @@ class PostgreSQLThread(SessionThread):
 
     def takes(self, queue: str) -> list[str]:
         """Returns the queue's lanes that this session knows of, or all lanes if it has not subscribed yet."""
-        subscription = self._subscriptions.get(queue)
+        subscription = self._subscriptions.read_only.get(queue)
         return lanes(queue) if subscription is None else list(subscription.lanes)
 
     def _work(self) -> None:
@@ -128,7 +134,7 @@ class PostgreSQLThread(SessionThread):
     def _run_rounds(self, connection: Connection, until: float) -> None:
         """Runs a round for the queues with lines whose round is due by the monotonic time ``until``. Of many, only
         those that have waited longest get one, so that the plain queues have their turn in between."""
-        due = [keyed for keyed in self.keyed.values() if keyed.due <= until]
+        due = [keyed for keyed in self.active_lines().values() if keyed.due <= until]
         for keyed in heapq.nsmallest(MAX_ROUNDS, due, key=attrgetter("due")):
             self._set_deadline(connection)
             if deliveries := keyed.run():
@@ -137,8 +143,8 @@ class PostgreSQLThread(SessionThread):
     def _new_turn(self, connection: Connection) -> Turn:
         return Turn(connection, self._id, self._epoch, self._subscriptions, self._in_hand, self.keyed)
 
-    def _update_lines(self, connection: Connection) -> None:
-        for subscription in self._subscriptions.values():
+    def _update_lines(self, connection: Connection, queues: Iterable[str]) -> None:
+        for subscription in filter(None, map(self._subscriptions.get, queues)):
             self._update_keyed(subscription, partial(self._new_lines, connection, subscription))
 
     def _new_lines(self, connection: Connection, subscription: Subscription) -> PostgreSQLLines:
@@ -146,18 +152,18 @@ class PostgreSQLThread(SessionThread):
 
     def _listen_or_poll(self, connection: Connection, now: float) -> None:
         """Stops listening during a flood of notifications, and starts again afterwards."""
-        subscribers = (each.sessions for each in self._subscriptions.values() if each.prefetch)
-        listening = not self._flood.prefers_polling(now, subscribers)
+        listening = not self._flood.prefers_polling(now)
         if listening != self._link.listening:
             self._set_deadline(connection)
             self._link.set_listening(connection, listening)
             self._poll_at = 0.0  # The poll finds what was not announced.
+            self._fleet = None
 
     def _set_deadline(self, connection: Connection) -> None:
         """Limits how long the next statements wait for the server: a whole lease, or less than ``RECONNECT_GRACE``
         while the session holds ordered or limited events."""
         now = time.monotonic()
-        if any(subscription.is_exclusive and subscription.held for subscription in self._subscriptions.values()):
+        if any(subscription.is_exclusive and subscription.held for subscription in self._subscriptions.active()):
             connection.give_up_at(max(self._confirmed + SILENCE_WITH_KEYS * RECONNECT_GRACE, now + MIN_TIMEOUT))
         else:
             connection.give_up_at(now + LEASE)
@@ -168,7 +174,7 @@ class PostgreSQLThread(SessionThread):
         return min(self._poll_at, self._due_at, self._resume_at, self._next_round())
 
     def _wants(self) -> bool:
-        return any(each.wanted() for each in self._subscriptions.values())
+        return any(subscription.wanted() for subscription in self._subscriptions.active())
 
     def _sleep(self, seconds: float) -> None:
         if self._hear() or self.commands.sleep(seconds, self._link.fileno()):
@@ -184,13 +190,16 @@ class PostgreSQLThread(SessionThread):
 
     def _notified(self, payload: str) -> None:
         """Handles one notification. ``Connection.notify`` lists the payloads."""
-        if not payload:
+        name, _, called = payload.partition(" ")
+        if not payload or payload == f"{QUESTION} {self._id}":
             self._poll_at = 0.0
-        elif payload.startswith("due "):
-            with suppress(ValueError):  # any client can send a NOTIFY
-                self._due_at = min(self._due_at, time.monotonic() + float(payload[4:]))
+        elif name == SUBSCRIBERS:
+            self._stale_ranks.update([called] if called else self._subscriptions.read_only)
+            self._poll_at = 0.0
+        elif name == "due" and _is_number(called):
+            if self._is_leader:
+                self._due_at = min(self._due_at, time.monotonic() + float(called))
         else:
-            name, _, called = payload.partition(" ")
             subscription = self._subscriptions.get(queue_of(name))
             if subscription is not None:
                 self._called(subscription, name, called)
@@ -236,7 +245,8 @@ class PostgreSQLThread(SessionThread):
         self._close()
         if registered:
             self._in_hand.clear()
-            for subscription in self._subscriptions.values():
+            for subscription in self._subscriptions.activate_all():
+                subscription.is_new = True
                 subscription.held = subscription.held_urgent = 0
                 subscription.postponed.clear()
                 for lane in subscription.lanes.values():
@@ -247,7 +257,7 @@ class PostgreSQLThread(SessionThread):
 
     def _leave(self) -> None:
         if self._connection is not None:
-            for subscription in self._subscriptions.values():
+            for subscription in self._subscriptions.activate_all():
                 subscription.prefetch = 0
             self._resume_at = 0.0
             self._turn(self._connection)
@@ -267,7 +277,7 @@ class PostgreSQLThread(SessionThread):
     def _register(self) -> Connection:
         connection = self._link.connection()
         self._set_deadline(connection)
-        active = [subscription for subscription in self._subscriptions.values() if subscription.prefetch]
+        active = [subscription for subscription in self._subscriptions.activate_all() if subscription.prefetch]
         queues = [subscription.queue for subscription in active]
         connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
         indexes.build_in_background(connection)
@@ -285,8 +295,11 @@ class PostgreSQLThread(SessionThread):
         self._keys_from = now + registration.keys_in
         self._confirmed = self._renewed = self._polled = began
         self._poll_at = self._sweep.due = 0.0
-        self._snapshot = None
-        self._update_lines(connection)
+        self._snapshot = self._fleet = None
+        self._has_arrival_index = False
+        self._update_lines(connection, self._subscriptions.read_only)
+        if queues:
+            connection.notify(SUBSCRIBERS)
         self._entered()
         return connection
 
@@ -298,8 +311,9 @@ class PostgreSQLThread(SessionThread):
             current.resume()
         results = [command.act(current) for command in self._take_commands()]
         current.run()
-        self._update_lines(connection)
-        if any(each.postponed for each in self._subscriptions.values()):
+        self._update_lines(connection, current.changed)
+        self._stale_ranks |= current.joined_or_left
+        if any(subscription.postponed for subscription in self._subscriptions.active()):
             self._resume_at = min(self._resume_at, time.monotonic() + RESUME_INTERVAL)
         if current.subscribed:
             self._poll_at = 0.0  # a new queue may be paused, or have lanes for keys
@@ -356,6 +370,12 @@ class PostgreSQLThread(SessionThread):
             self._expire_at = now + delete_expired(connection)
         if now >= self._sweep.due:
             self._sweep_lanes(connection)
+            self._look_for_index(connection)
+        self._subscriptions.rest(self._is_idle)
+
+    def _look_for_index(self, connection: Connection) -> None:
+        if not self._has_arrival_index:
+            self._has_arrival_index = all(index.name != ARRIVAL_INDEX for index in indexes.missing(connection))
 
     def _next_poll(self, now: float) -> float:
         """Returns when the first poll after ``now`` is due."""
@@ -385,18 +405,24 @@ class PostgreSQLThread(SessionThread):
     def _sweep_lanes(self, connection: Connection) -> None:
         """Runs the ``Sweep`` on the queues of which this session is the first subscriber. Notifies the lanes that
         have ready events, if they were thought to be empty."""
-        first = [each for each in self._subscriptions.values() if each.prefetch and each.rank == 0]
-        if not first:
-            return
-        # The position of a queue with lines stays before all its events, so the sweep finds any that is there.
-        swept = [each for each in first if each.queue not in self.keyed or self.keyed[each.queue].is_drained]
-        ready = self._sweep.run(connection, [name for subscription in swept for name in subscription.lanes])
+        ready = self._sweep.run(connection, self._sweeps)
         for lane in ready:
-            known = self._subscriptions[queue_of(lane)].lanes[lane]
-            if known.empty:
+            subscription = self._subscriptions[queue_of(lane)]
+            if lane not in subscription.lanes:
+                subscription.add_shards()
+            known = subscription.lanes.get(lane)
+            if known is not None and known.empty:
                 known.empty = False
                 connection.notify(lane)
         self._rebuild_incomplete_lines({queue_of(lane) for lane in ready} & self.keyed.keys())
+
+    def _sweeps(self, lane: str) -> bool:
+        queue = queue_of(lane)
+        subscription = self._subscriptions.read_only.get(queue)
+        if subscription is None or not subscription.prefetch or subscription.rank > 0:
+            return False
+        # The position of a queue with lines stays before all its events, so the sweep finds any that is there.
+        return queue not in self.keyed or self.keyed[queue].is_drained
 
     def _rebuild_incomplete_lines(self, queues: set[str]) -> None:
         """Takes the queues that have events although their lines are empty. If nothing has changed since the previous
@@ -413,51 +439,107 @@ class PostgreSQLThread(SessionThread):
     def _read_changes(self, connection: Connection, now: float) -> None:
         """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
         due time. Passes pauses and questions on to the loop. Raises Lost if the session was removed."""
-        subscribed = {each.queue: each for each in self._subscriptions.values() if each.prefetch}
-        empty = {lane.name: lane for each in subscribed.values() for lane in each.lanes.values() if lane.empty}
-        plain = [each.queue for each in subscribed.values() if not each.has_shards]
-        with_lines = [queue for queue in subscribed if queue in self.keyed]
-        names = [each.name for each in subscribed.values()]
-        known_ranks = [each.rank for each in subscribed.values()]
-        known_sessions = [each.sessions for each in subscribed.values()]
+        subscribed = [subscription for subscription in self._subscriptions.active() if subscription.prefetch]
+        new = [subscription.queue for subscription in subscribed if subscription.is_new]
+        with_lines = [subscription.queue for subscription in subscribed if subscription.queue in self.keyed]
+        most_arrivals = poll.ARRIVALS_PER_QUEUE * len(self._subscriptions) if self._has_arrival_index else 0
+        previous = self._snapshot
         with connection.round_trip() as trip:
-            standing = trip.execute(claims.STANDING, (self._id, self._overdue, self._promoted_until))
-            paused = trip.execute(claims.PAUSED)
-            ready = trip.execute(claims.READY, (list(empty) if self._snapshot else [], self._snapshot))
-            keyed = trip.execute(claims.KEYED, (plain,))
+            standing = trip.execute(poll.STANDING, (self._id, self._overdue, self._promoted_until))
+            paused = trip.execute(poll.PAUSED)
+            arrived = trip.execute(poll.ARRIVED, (most_arrivals, previous)) if previous else None
+            keyed = trip.execute(poll.KEYED, (new,)) if new else None
             changes = trip.execute(line_statements.CHANGES, self._seen(with_lines)) if with_lines else None
-            ranks = trip.execute(claims.RANKS, (self._id, names, known_ranks, known_sessions))
-            questions = trip.execute(claims.QUESTIONS, (self._id,))
+            questions = trip.execute(poll.QUESTIONS, (self._id,))
             trip.commit()
-        ((registered, snapshot, next_due),) = standing.fetchall()
+        ((registered, self._snapshot, next_due, leader, fleet),) = standing.fetchall()
         if not registered:
             raise Lost
         self._confirmed = now
         self._promoted_until = 0.0
-        for lane in empty.values():
-            lane.empty = self._snapshot is not None and not lane.blocked
-        self._snapshot = snapshot
-        self._due_at = math.inf if next_due is None else now + next_due
-        for (name,) in ready.fetchall():
-            empty[name].empty = False
-        for (queue,) in keyed.fetchall():
-            subscribed[queue].add_shards()
-        for name, rank, sessions in ranks.fetchall():
-            subscription = subscribed[queue_of(name)]
-            subscription.rank, subscription.sessions = rank, sessions
-        all_paused = {queue for (queue,) in paused.fetchall()}
-        for subscription in subscribed.values():
+        self._is_leader = leader == self._id
+        self._due_at = now + self._seconds_until_promotion(next_due)
+        if fleet != self._fleet:
+            self._fleet = fleet
+            self._stale_ranks.update(self._subscriptions.read_only)
+        for subscription in subscribed:
+            subscription.is_new = False
+            for lane in subscription.lanes.values():
+                lane.empty = lane.empty and previous is not None and not lane.blocked
+        for queue in _column(keyed):
+            self._subscriptions[queue].add_shards()
+        ready = _column(arrived)
+        if None in ready:
+            ready += self._look_at_every_lane(connection, previous)
+        for name in filter(None, ready):
+            self._found_events(name)
+        self._count_subscribers(connection)
+        self._follow_pauses(set(_column(paused)), now)
+        self._look_at_changed_lines(set(_column(changes)))
+        for question in questions.fetchall():
+            self._ask(*question)
+
+    def _seconds_until_promotion(self, next_due: float | None) -> float:
+        """Returns when this session must make delayed events ready, given the seconds until the next one is due."""
+        if next_due is not None and (self._is_leader or next_due < -LEADER_GRACE):
+            return next_due
+        return math.inf
+
+    def _look_at_every_lane(self, connection: Connection, previous: str | None) -> list[str]:
+        """Returns the lanes that were thought to be empty and have got events since the snapshot ``previous``. Adds
+        the shards of the queues that have events with keys."""
+        known = self._subscriptions.read_only.values()
+        subscribed = [subscription for subscription in known if subscription.prefetch]
+        empty = [lane.name for subscription in subscribed for lane in subscription.lanes.values() if lane.empty]
+        plain = [subscription.queue for subscription in subscribed if not subscription.has_shards]
+        with connection.round_trip() as trip:
+            ready = trip.execute(poll.READY, (empty, previous))
+            keyed = trip.execute(poll.KEYED, (plain,))
+        for queue in _column(keyed):
+            self._subscriptions[queue].add_shards()
+        return _column(ready)
+
+    def _found_events(self, name: str) -> None:
+        """Notes that a poll has found events in this lane, which may belong to any queue."""
+        subscription = self._subscriptions.get(queue_of(name))
+        if subscription is None or not subscription.prefetch or name.endswith(LINES):
+            return
+        if name not in subscription.lanes:
+            subscription.add_shards()
+        lane = subscription.lanes.get(name)
+        if lane is not None and lane.empty:
+            lane.empty = False
+            if self._link.listening:  # A wrong rank may be why no notification has called this session.
+                self._stale_ranks.add(subscription.queue)
+
+    def _count_subscribers(self, connection: Connection) -> None:
+        """Updates the session's rank in the queues whose subscribers may have changed."""
+        known = self._subscriptions.read_only
+        stale = {known[queue].name: known[queue] for queue in self._stale_ranks if queue in known}
+        for name, rank, sessions in connection.execute(poll.RANKS, (self._id, list(stale))) if stale else ():
+            stale[name].rank = rank
+            stale[name].sessions = sessions
+        for subscription in stale.values():
+            subscribers = subscription.sessions if subscription.prefetch else None
+            self._flood.count_subscribers(subscription.queue, subscribers)
+        self._stale_ranks.clear()
+
+    def _follow_pauses(self, paused: set[str], now: float) -> None:
+        """Tells the loop which queues have been paused or resumed, and asks for a round in the queues with lines that
+        may deliver again."""
+        for queue in paused ^ self._paused:
+            self._subscriptions.activate(queue)
+        self._paused = paused
+        for subscription in self._subscriptions.active():
+            if not subscription.prefetch:
+                continue
             was_open = not (subscription.paused or subscription.keys_held_back)
             subscription.keys_held_back = now < self._keys_from
-            if subscription.paused != (subscription.queue in all_paused):
+            if subscription.paused != (subscription.queue in paused):
                 subscription.paused = not subscription.paused
                 self._post(self._session.paused, subscription.queue, subscription.paused)
             if not was_open and subscription.queue in self.keyed:
                 self.keyed[subscription.queue].look()
-        changed = set() if changes is None else {queue for (queue,) in changes.fetchall()}
-        self._look_at_changed_lines(with_lines, changed)
-        for question in questions.fetchall():
-            self._ask(*question)
 
     def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str]]:
         """Returns the parameters of ``CHANGES`` for these queues."""
@@ -466,11 +548,13 @@ class PostgreSQLThread(SessionThread):
         subscribers = [",".join(map(str, sorted(sessions))) for _, sessions in seen]
         return queues, versions, subscribers
 
-    def _look_at_changed_lines(self, queues: list[str], changed: set[str]) -> None:
-        """Asks for a round in each of these queues that has new events, or whose lines have ``changed``."""
-        for queue in queues:
-            keyed = self.keyed[queue]
-            if not all(lane.empty for lane in self._subscriptions[queue].lanes.values()):
+    def _look_at_changed_lines(self, changed: set[str]) -> None:
+        """Asks for a round in each queue with lines that has new events, or whose lines have ``changed``."""
+        for queue, keyed in self.active_lines().items():
+            subscription = self._subscriptions[queue]
+            if not subscription.prefetch:
+                continue
+            if not all(lane.empty for lane in subscription.lanes.values()):
                 keyed.arrived()
             if queue in changed or keyed.seen is None:
                 keyed.look()
@@ -481,10 +565,23 @@ class PostgreSQLThread(SessionThread):
         """Passes a row of the table ``questions`` to the listener on the loop, which then queues a command that
         stores the answer for ``asker``."""
 
-        question: Question = event_question(queue, event, how) if queue and event and how else []
+        question = answers.question_of(queue or "", event or "", how or "")
 
         def answer(listener: Listener) -> None:
-            reply = Reply({}, b"\n".join(answers.lines(listener.asked(question))))
-            self.commands.put(Command(lambda turn: turn.reply(asker, str(seq), expires, reply)), urgent=True)
+            body = b"\n".join(answers.lines(listener.asked(question)))
+            command = Command(lambda turn: cast("Turn", turn).answer(asker, str(seq), expires, body))
+            self.commands.put(command, urgent=True)
 
         self._post(self._session.tell, answer)
+
+
+def _column(result: Result | None) -> list[Any]:
+    """Returns the values of a statement that has one column, or none if it was not sent."""
+    return [] if result is None else [value for (value,) in result.fetchall()]
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return math.isfinite(float(text))
+    except ValueError:  # any client can send a NOTIFY
+        return False

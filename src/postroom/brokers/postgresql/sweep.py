@@ -7,7 +7,7 @@ sweep checks the invariant itself, so it also repairs causes that nobody has tho
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import Final
 
 from psycopg import errors
@@ -33,6 +33,18 @@ _PASSED: Final = "SELECT seq FROM postroom.events e WHERE e.lane = position.lane
 _POSITIONS: Final = """
 unnest($1::text[]) wanted (name), LATERAL (
     SELECT * FROM postroom.positions WHERE lane = wanted.name ORDER BY place DESC LIMIT 1) position
+"""
+
+# A skip scan, with one lookup for each lane that has events. The live rows of a lane are at its end.
+_OCCUPIED: Final = """
+WITH RECURSIVE occupied (lane) AS (
+    (SELECT lane FROM postroom.events ORDER BY lane DESC, seq DESC LIMIT 1)
+    UNION ALL
+    SELECT (SELECT e.lane FROM postroom.events e WHERE e.lane < occupied.lane
+            ORDER BY e.lane DESC, e.seq DESC LIMIT 1)
+    FROM occupied WHERE occupied.lane IS NOT NULL
+)
+SELECT lane FROM occupied WHERE lane IS NOT NULL
 """
 
 # One statement has one snapshot, so this needs no lock. $1 lanes
@@ -77,14 +89,16 @@ class Sweep:
     def __init__(self) -> None:
         self.due = 0.0
 
-    def run(self, connection: Connection, lanes: Sequence[str]) -> set[str]:
-        """Makes the unreachable events of these lanes ready, advances lagging sequences, and schedules the next
-        sweep. Returns the lanes that have ready events, or none if the search times out. Raises psycopg.Error."""
+    def run(self, connection: Connection, is_mine: Callable[[str], bool]) -> set[str]:
+        """Makes the unreachable events of the selected lanes ready, advances lagging sequences, and schedules the
+        next sweep. Returns the lanes that have ready events, or none if the search times out. Raises
+        psycopg.Error."""
         began = time.monotonic()
         try:
             with connection.round_trip() as trip:
                 trip.execute("SELECT set_config('statement_timeout', $1, true)", (TIMEOUT,))
                 trip.execute(sequences.ADVANCE)
+                lanes = [lane for (lane,) in trip.execute(_OCCUPIED).fetchall() if is_mine(lane)]
                 broken = trip.execute(_UNREACHABLE, (lanes,))
                 waiting = trip.execute(_WAITING, (lanes,))
         except errors.QueryCanceled:

@@ -27,11 +27,12 @@ from postroom.brokers.session import Delivery, KeyDemand
 from postroom.brokers.tables.claims import Lost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded
 from postroom.brokers.tables.publish import NOTIFY_HORIZON
+from postroom.brokers.tables.subscriptions import Subscriptions
 from postroom.errors import BrokerError
 
 from . import arrays, claims, faults
 from .connection import IMPATIENT, Connection
-from .lanes import LINES, URGENT, beside, event_number, lanes, queue_of
+from .lanes import LINES, SUBSCRIBERS, URGENT, beside, event_number, lanes, queue_of
 from .round_trip import Result, RoundTrip
 from .schema import DECLARE
 
@@ -42,6 +43,8 @@ MAX_POSTPONED: Final = 1000
 finished events run again if the consumer stops."""
 MAX_QUEUES: Final = 16
 """The most queues from which one turn claims. A longer turn would delay the events that arrive meanwhile."""
+MAX_ANNOUNCED_QUEUES: Final = 16
+"""If a turn joins or leaves more queues than this, a single notification stands for all."""
 
 _turn_numbers = itertools.count(1)
 _claim_numbers = itertools.count(1)
@@ -94,6 +97,8 @@ class Subscription(TableSubscription, kw_only=True):
     """The number of the latest turn that has claimed from this queue."""
     keys_held_back: bool = False
     """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
+    is_new: bool = True
+    """Whether the next poll has yet to find out if the queue has events with keys."""
     postponed: "dict[int, Change | None]" = field(default_factory=dict)
     """The settlements that wait for a locked row, in order, by the event's number. None is an acknowledgement. These
     events do not count as ``held``."""
@@ -112,6 +117,16 @@ class Subscription(TableSubscription, kw_only=True):
     def has_shards(self) -> bool:
         """Whether the session also consumes the lanes of events with keys."""
         return len(self.lanes) > 2
+
+    @property
+    def is_idle(self) -> bool:
+        if self.held or self.postponed:
+            return False
+        if not self.prefetch:
+            return True
+        if self.is_new or self.keys_held_back:
+            return False
+        return self.paused or all(lane.empty and not lane.blocked for lane in self.lanes.values())
 
     def add_shards(self) -> None:
         self.lanes |= {name: Lane(name) for name in lanes(self.queue) if name not in self.lanes}
@@ -159,7 +174,7 @@ class Turn:
         connection: Connection,
         session: int,
         epoch: str,
-        subscriptions: dict[str, Subscription],
+        subscriptions: Subscriptions[Subscription],
         in_hand: dict[int, Claim],
         keyed: Mapping[str, KeyedSubscription],
     ) -> None:
@@ -177,6 +192,9 @@ class Turn:
         self._changes: list[Change] = []
         self._notify: set[str] = set()
         self._empty: list[Claim] = []  # claims whose events were all cancelled
+        self.changed: set[str] = set()
+        """The queues whose subscriptions the commands have changed."""
+        self.joined_or_left: set[str] = set()
         self.subscribed = False
         self.deliveries: list[Delivery] = []
         self.more: set[str] = set()
@@ -239,28 +257,37 @@ class Turn:
         self._change(REPLY, values, f"reply {caller}")
         return True
 
+    def answer(self, asker: str, identity: str, expires: float, body: bytes) -> bool:
+        """Stores the answer to a question. It needs no notification, because the asker polls."""
+        self._change(REPLY, (asker, identity, expires, None, body))
+        return True
+
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> bool:
         known = self._subscriptions.get(queue)
+        self.changed.add(queue)
         if prefetch == 0:
             self.subscribed = True
             if known is not None:
                 known.prefetch = known.beyond = 0
-                self._change(UNSUBSCRIBE, (self._session, known.name), "")
+                self._change(UNSUBSCRIBE, (self._session, known.name))
+                self.joined_or_left.add(queue)
             return True
         if known is None:
             plain_lanes = {name: Lane(name) for name in (queue, beside(queue))}
             # The session's next poll, which follows at once, decides about keys.
-            known = self._subscriptions[queue] = Subscription(queue, lanes=plain_lanes, keys_held_back=True)
+            known = Subscription(queue, lanes=plain_lanes, keys_held_back=True)
+            self._subscriptions.put(known)
         known.demand = keys
         if keys is not None:
             known.add_shards()
         if known.prefetch == 0:
             known.paused = False  # if it is paused, the session's thread will find that and report it
             self._change(DECLARE, ([queue],))
-            self._change(SUBSCRIBE, (self._session, [known.name]), "")
+            self._change(SUBSCRIBE, (self._session, [known.name]))
+            self.joined_or_left.add(queue)
         is_repeated = (known.prefetch, known.beyond) == (prefetch, beyond)
         if known.prefetch == 0 or (keys is None and is_repeated):
-            self.subscribed = True
+            self.subscribed = known.is_new = True
             for lane in known.lanes.values():
                 lane.empty = False
         elif keys is None:  # its events may have been announced to another session
@@ -272,7 +299,7 @@ class Turn:
 
     def resume(self) -> None:
         """Adds the postponed settlements to this turn. Call it before the commands act. Raises psycopg.Error."""
-        for subscription in self._subscriptions.values():
+        for subscription in self._subscriptions.active():
             postponed, subscription.postponed = subscription.postponed, {}
             for seq, change in postponed.items():
                 subscription.claimed(1, 0, self._in_hand[seq].lane.endswith(URGENT))
@@ -287,6 +314,10 @@ class Turn:
         Postpones the settlements whose rows are locked. Raises Lost if the session was removed, and psycopg.Error."""
         claimed = False
         self._postpone()
+        if len(self.joined_or_left) > MAX_ANNOUNCED_QUEUES:
+            self._notify.add(SUBSCRIBERS)
+        else:
+            self._notify.update(f"{SUBSCRIBERS} {queue}" for queue in self.joined_or_left)
         if self._back:  # another session may claim these events at once, and must see their attempts
             self._back[:0] = [change for change in self._changes if change.statement is claims.NOTE]
             self._changes = [change for change in self._changes if change.statement is not claims.NOTE]
@@ -343,7 +374,7 @@ class Turn:
         """Claims from each lane in a transaction of its own, and fetches all events in one more. Returns the function
         that reads the results."""
         asked = []
-        for subscription in _next_in_turn(self._subscriptions.values()):
+        for subscription in _next_in_turn(self._subscriptions.active()):
             for lane, limit in _shares(subscription):
                 claim = Claim(new_claim_id(self._session), lane.name, 0)
                 trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
@@ -447,7 +478,7 @@ class Turn:
     def _postpone(self) -> None:
         """Takes the settlements of locked events out of this turn. Those of later events of the same key wait too:
         otherwise the locked event would run again after them if this consumer stopped."""
-        waiting = [(each.queue, seq) for each in self._subscriptions.values() for seq in each.postponed]
+        waiting = [(each.queue, seq) for each in self._subscriptions.active() for seq in each.postponed]
         if not (self._locked or waiting):
             return
         keys = {(queue, self._in_hand[seq].keys.get(seq)) for queue, seq in waiting}
@@ -539,18 +570,28 @@ def new_claim_id(session: int) -> int:
 def _next_in_turn(subscriptions: Iterable[Subscription]) -> list[Subscription]:
     """Returns up to ``MAX_QUEUES`` subscriptions that want events, those first that have waited longest. Half of the
     places are kept for queues that have urgent events, and then for those that have no backlog."""
-    wanting = [subscription for subscription in subscriptions if subscription.wanted()]
+    wanted_lanes = {subscription: lanes for subscription in subscriptions if (lanes := subscription.wanted())}
+    wanting = list(wanted_lanes)
     if len(wanting) > MAX_QUEUES:
         wanting.sort(key=attrgetter("last_turn"))
-        urgent = [each for each in wanting if any(lane.urgent for lane in each.wanted())]
-        drained = [each for each in wanting if any(lane.drained for lane in each.wanted())]
-        preferred = [*urgent, *drained][: MAX_QUEUES // 2]
-        by_queue = {each.queue: each for each in [*preferred, *wanting]}
-        wanting = list(by_queue.values())[:MAX_QUEUES]
+        urgent = (queue for queue in wanting if any(lane.urgent for lane in wanted_lanes[queue]))
+        drained = (queue for queue in wanting if any(lane.drained for lane in wanted_lanes[queue]))
+        preferred = _first(MAX_QUEUES // 2, itertools.chain(urgent, drained))
+        wanting = _first(MAX_QUEUES, itertools.chain(preferred, wanting))
     number = next(_turn_numbers)
     for subscription in wanting:
         subscription.last_turn = number
     return wanting
+
+
+def _first(count: int, subscriptions: Iterable[Subscription]) -> list[Subscription]:
+    """Returns the first ``count`` different subscriptions."""
+    found: dict[Subscription, None] = {}
+    for subscription in subscriptions:
+        found[subscription] = None
+        if len(found) == count:
+            break
+    return list(found)
 
 
 def _shares(subscription: Subscription) -> Iterable[tuple[Lane, int]]:

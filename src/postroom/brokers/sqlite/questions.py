@@ -9,7 +9,7 @@ import msgspec
 from msgspec import structs
 
 from postroom.base.policy.report import WorkerReport
-from postroom.brokers.questions import AnswerCallback, Question, event_question
+from postroom.brokers.questions import AnswerCallback, Question
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
@@ -30,8 +30,8 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
     try:
         if mine.address is None:
             raise BrokerError(f"the consumers cannot be asked: there is no socket for their answers ({mine.trouble})")
-        words = ("", "", "") if isinstance(question, list) else (question.how, question.queue, question.event)
-        datagram = ASKING + "\0".join((mine.address, *words)).encode()
+        queue, event, how = answers.fields(question)
+        datagram = ASKING + "\0".join((mine.address, how, queue, event)).encode()
         until = time.monotonic() + seconds
         ask_at = 0.0
         awaited = set(sockets)
@@ -76,7 +76,7 @@ def decoded(received: Iterable[bytes]) -> list[tuple[str, Question]]:
     for data in received:
         with contextlib.suppress(ValueError):  # another version's, or not Postroom's
             asker, how, queue, event = data.decode().split("\0")
-            questions.append((asker, event_question(queue, event, how) if how else []))
+            questions.append((asker, answers.question_of(queue, event, how)))
     return questions
 
 

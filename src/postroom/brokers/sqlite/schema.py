@@ -64,6 +64,7 @@ CREATE TABLE IF NOT EXISTS queues (
     name TEXT NOT NULL UNIQUE,
     paused INTEGER NOT NULL DEFAULT 0
 )""",
+    "CREATE INDEX IF NOT EXISTS paused ON queues (id) WHERE paused = 1",
     """
 CREATE TABLE IF NOT EXISTS events (
     seq INTEGER PRIMARY KEY,

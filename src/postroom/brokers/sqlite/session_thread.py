@@ -1,11 +1,11 @@
 """The thread of an SQLite session. It owns the connection and works in turns, one transaction each: it runs the
 loop's commands, makes due events ready, and claims the next events. Between turns it waits for a command, a datagram
-from .lines import SQLiteLines
 from a publisher, or the next due time. Every half second it polls for other processes' changes."""
 
 import asyncio
 import sqlite3
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -15,20 +15,29 @@ from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 
 from . import liveness, questions, replies, wake
-from .claims import OTHERS, URGENT
 from .connection import CommitUnknown, Handle
 from .faults import busy, explain, is_permanent
 from .lines import SQLiteLines
 from .liveness import Registered, Registration
 from .schema import declare
-from .turn import Subscription, Turn, clock_was_set_back, enter, ready, restart_delays, standing
+from .turn import (
+    Subscription,
+    Turn,
+    clock_was_set_back,
+    enter,
+    queues_with_blocked,
+    queues_with_ready,
+    restart_delays,
+    standing,
+)
 
 LOCK_TIMEOUT = 1.0  # seconds that one attempt waits for a locked file
 LONG_LOCKED = 0.1
+LEADER_GRACE = 1.5 * liveness.PROBE_INTERVAL  # seconds for which idle sessions leave a due event to the oldest
 LAST_LOCK_TIMEOUT = 4.0  # the same for the last turn
 
 
-class SQLiteThread(SessionThread):
+class SQLiteThread(SessionThread[Subscription]):
     """The ``SessionThread`` for SQLite. The session keeps its events after an error, unless a commit is in doubt."""
 
     errors = (sqlite3.Error, BrokerError, OSError)
@@ -39,7 +48,8 @@ class SQLiteThread(SessionThread):
         self._handle = Handle(path, LOCK_TIMEOUT)
         self._registration = Registration(path, name)
         self._registered = False
-        self._subscriptions: dict[str, Subscription] = {}
+        self._names: dict[int, str] = {}  # the queues of the subscriptions, by id
+        self._paused: set[int] = set()  # the paused queues at the last poll
         self._next_due: float | None = None
         self._renewed = self._mended = self._poll_at = 0.0
         self._version: tuple[int, int] | None = None
@@ -56,6 +66,7 @@ class SQLiteThread(SessionThread):
         if now >= self._poll_at:
             self._poll(everyone=self._version is None)
             self._poll_at = now + liveness.PROBE_INTERVAL
+            self._subscriptions.rest(self._is_idle)
         if self._registered and self._has_work():
             self._turn()
         if self._registered and self.keyed:
@@ -63,7 +74,7 @@ class SQLiteThread(SessionThread):
 
     def _run_rounds(self) -> None:
         """Runs the rounds that are due in the queues with lines."""
-        for queue, keyed in self.keyed.items():
+        for queue, keyed in self.active_lines().items():
             subscription = self._subscriptions[queue]
             if not subscription.empty:
                 subscription.empty = True
@@ -83,8 +94,11 @@ class SQLiteThread(SessionThread):
                 subscription.held += len(deliveries)
                 self._post(self._session.arrived, deliveries)
 
-    def _update_lines(self) -> None:
-        for subscription in self._subscriptions.values():
+    def _keep(self, subscriptions: Iterable[Subscription]) -> None:
+        """Makes these the current subscriptions to their queues, and updates their lines."""
+        for subscription in subscriptions:
+            self._subscriptions.put(subscription)
+            self._names[subscription.id] = subscription.queue
             self._update_keyed(subscription, partial(self._new_lines, subscription))
 
     def _new_lines(self, subscription: Subscription) -> SQLiteLines:
@@ -92,10 +106,17 @@ class SQLiteThread(SessionThread):
         address = None if socket is None else socket.address
         return SQLiteLines(self._path, self._handle, subscription.queue, subscription.id, session, address)
 
+    def _new_turn(self, connection: sqlite3.Connection) -> Turn:
+        return Turn(connection, self._registration, self._subscriptions, self._names)
+
+    def _holds_events(self) -> bool:
+        return any(subscription.held for subscription in self._subscriptions.active())
+
     def _has_work(self) -> bool:
         return (
             bool(self._taken or self.commands)
-            or any(each.wants() or (each.held and self._renewal_due()) for each in self._subscriptions.values())
+            or any(subscription.wants() for subscription in self._subscriptions.active())
+            or (self._renewal_due() and self._holds_events())
             or (self._next_due is not None and self._next_due <= time.time())
         )
 
@@ -103,9 +124,9 @@ class SQLiteThread(SessionThread):
         return time.monotonic() >= self._renewed + liveness.RENEW_INTERVAL
 
     def _next_work(self) -> float:
-        if any(subscription.wants() for subscription in self._subscriptions.values()):
+        if any(subscription.wants() for subscription in self._subscriptions.active()):
             return 0.0
-        if not all(self._subscriptions[queue].empty for queue in self.keyed):
+        if not all(self._subscriptions[queue].empty for queue in self.active_lines()):
             return 0.0
         next_work = min(self._poll_at, self._next_round())
         if self._next_due is None:
@@ -124,9 +145,8 @@ class SQLiteThread(SessionThread):
         queues, asked = mine.receive()
         if wake.ANYTHING in queues:
             self._poll_at = 0.0
-        for subscription in self._subscriptions.values():
-            if subscription.id in queues:
-                subscription.empty = False
+        for number in queues & self._names.keys():
+            self._subscriptions[self._names[number]].empty = False
         for asker, question in questions.decoded(asked):
             self._post(self._session.tell, partial(questions.answer, mine, asker, question))
 
@@ -148,7 +168,7 @@ class SQLiteThread(SessionThread):
         self._registration.prepare()
         with self._handle.transaction() as connection:
             new = self._registration.enter(connection)
-            for subscription in self._subscriptions.values():
+            for subscription in self._subscriptions.activate_all():
                 subscription.id = declare(connection, subscription.queue)
                 if subscription.prefetch:
                     enter(connection, subscription, new)
@@ -156,7 +176,8 @@ class SQLiteThread(SessionThread):
         self._registered = True
         self._version = None
         self._poll_at = 0.0
-        self._update_lines()
+        self._names.clear()
+        self._keep(self._subscriptions.active())
         self._entered()
 
     def _turn(self) -> None:
@@ -166,10 +187,10 @@ class SQLiteThread(SessionThread):
             # correct. If it undoes a reply, the request has not been acknowledged either.
             durable = any(command.durable for command in commands)
             with self._handle.transaction(durable) as connection:
-                turn = Turn(connection, self._registration, self._subscriptions.values())
+                turn = self._new_turn(connection)
                 results = turn.settle(commands)
                 turn.claim()
-                renew = self._renewal_due() and any(each.held for each in turn.subscriptions.values())
+                renew = self._renewal_due() and (bool(turn.deliveries) or self._holds_events())
                 turn.write_state(renew)
         except Lost as error:
             self._lose(str(error))
@@ -184,8 +205,7 @@ class SQLiteThread(SessionThread):
 
     def _conclude(self, turn: Turn) -> None:
         """Applies a committed turn: keeps its subscriptions, delivers its events, and wakes other sessions."""
-        self._subscriptions = turn.subscriptions
-        self._update_lines()
+        self._keep(turn.subscriptions.values())
         for name, report in turn.reports:
             if name in self.keyed:
                 report(self.keyed[name])
@@ -223,7 +243,7 @@ class SQLiteThread(SessionThread):
     def _remove(self, dead: list[Registered]) -> None:
         before = time.monotonic()
         with self._handle.transaction() as connection:
-            turn = Turn(connection, self._registration, self._subscriptions.values())
+            turn = self._new_turn(connection)
             if time.monotonic() - before > LONG_LOCKED:
                 self._registration.be_lenient()  # the file was locked, so nobody could renew a lease
             for other in dead:
@@ -233,26 +253,34 @@ class SQLiteThread(SessionThread):
         self._version = None
 
     def _read_changes(self, connection: sqlite3.Connection) -> None:
-        self._registered, self._next_due = standing(connection, self._registration.id)
+        self._registered, next_due = standing(connection, self._registration.id)
+        ((leader,),) = connection.execute("SELECT min(id) FROM holds").fetchall()
+        if next_due is None or leader == self._registration.id:
+            self._next_due = next_due
+        elif next_due != self._next_due:  # Otherwise a turn has found it, because a publisher has woken this session.
+            self._next_due = next_due + LEADER_GRACE
         paused = {queue for (queue,) in connection.execute("SELECT id FROM queues WHERE paused = 1").fetchall()}
-        for subscription in self._subscriptions.values():
+        for number in (paused ^ self._paused) & self._names.keys():
+            self._subscriptions.activate(self._names[number])
+        self._paused = paused
+        for number, has_urgent, has_others in queues_with_ready(connection):
+            subscription = self._subscriptions.get(self._names.get(number, ""))
+            if subscription is not None and subscription.prefetch:
+                subscription.urgent = subscription.urgent or bool(has_urgent)
+                subscription.empty = subscription.empty and not has_others
+        for number in queues_with_blocked(connection) if self.keyed else ():
+            self._subscriptions.activate(self._names.get(number, ""))
+        for subscription in self._subscriptions.active():
             if subscription.paused != (subscription.id in paused):
                 subscription.paused = not subscription.paused
                 self._post(self._session.paused, subscription.queue, subscription.paused)
-            if subscription.demand is not None:
-                subscription.empty = (
-                    subscription.empty and not subscription.prefetch
-                )  # a round finds what has changed
-                continue
-            if subscription.prefetch and subscription.empty and ready(connection, subscription.id, OTHERS):
-                subscription.empty = False
-            if subscription.prefetch and not subscription.urgent:
-                subscription.urgent = ready(connection, subscription.id, URGENT)
+            if subscription.demand is not None and subscription.prefetch:
+                subscription.empty = False  # A round finds what has changed.
 
     def _lose(self, why: str, exclusive_until: float = 0.0) -> None:
         self._registered = False
         self._poll_at = 0.0
-        for subscription in self._subscriptions.values():
+        for subscription in self._subscriptions.activate_all():
             subscription.held = subscription.held_urgent = 0
         super()._lose(why, exclusive_until)
 
@@ -263,14 +291,15 @@ class SQLiteThread(SessionThread):
         self._handle.timeout = LAST_LOCK_TIMEOUT
         with suppress(Lost):
             if self.keyed:  # the last rounds store the delays of retries
-                for subscription in self._subscriptions.values():
+                for subscription in self._subscriptions.activate_all():
                     subscription.prefetch = subscription.beyond = 0
+                self._keep(self._subscriptions.active())
                 self._turn()
                 for keyed in self.keyed.values():
                     keyed.finish()
                 commands = self._take_commands()
             with self._handle.transaction() as connection:
-                turn = Turn(connection, self._registration, self._subscriptions.values())
+                turn = self._new_turn(connection)
                 results = turn.settle(commands)
                 turn.came_back(liveness.remove(connection, self._registration.id, returns=0))
                 turn.find_waiting()

@@ -6,7 +6,7 @@ back. So nothing is done row by row: lists are passed as JSON in both directions
 import copy
 import sqlite3
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import methodcaller
 
 from postroom.base.policy.urgent import most_urgent
@@ -18,11 +18,12 @@ from postroom.brokers.session import Delivery, KeyDemand
 from postroom.brokers.tables.claims import LEASE, Lost, TableSubscription
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.commands import Command
+from postroom.brokers.tables.subscriptions import Subscriptions
 
 from . import replies, wake
-from .claims import OTHERS, URGENT, Places, claim, promote
+from .claims import OTHERS, URGENT, Places, claim, decode_rows, promote
 from .liveness import Registration
-from .schema import DELAYED, IN_HAND, NEXT_URGENT, READY, RETURNED_STATE, declare
+from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY, RETURNED_STATE, declare
 
 _MINE = f"state = {IN_HAND} AND holder = ?"
 
@@ -53,6 +54,19 @@ class Subscription(TableSubscription, kw_only=True):
             return self.urgent or not self.empty
         return self.urgent and self.held_urgent < self.beyond
 
+    def should_wait(self) -> bool:
+        """Returns whether publishers should wake this session. Only a round can tell whether a queue with lines has
+        room."""
+        if self.demand is not None:
+            return self.prefetch > 0
+        return self.empty and self.free() > 0
+
+    @property
+    def is_idle(self) -> bool:
+        if self.held or self.wants() or self.waiting != self.should_wait():
+            return False
+        return self.demand is None or self.empty
+
     def let_go(self, seqs: list[int]) -> None:
         """Subtracts these events from the counts of held events."""
         self.held -= len(seqs)
@@ -61,12 +75,19 @@ class Subscription(TableSubscription, kw_only=True):
 
 
 class Turn:
-    """Implements ``tables.commands.Turn`` as one transaction. It works on copies of the subscriptions, so that a
-    failed transaction changes nothing. Read ``deliveries``, ``to_wake`` and ``reports`` after the commit."""
+    """Implements ``tables.commands.Turn`` as one transaction. It works on copies of the subscriptions that it needs,
+    so that a failed transaction changes nothing. ``names`` has their queues by id. Read ``deliveries``, ``to_wake``
+    and ``reports`` after the commit."""
 
     def __init__(
-        self, connection: sqlite3.Connection, registration: Registration, subscriptions: Iterable[Subscription]
+        self,
+        connection: sqlite3.Connection,
+        registration: Registration,
+        subscriptions: Subscriptions[Subscription],
+        names: Mapping[int, str],
     ) -> None:
+        self._known = subscriptions.read_only
+        self._names = names
         self._connection = connection
         self._registration = registration
         self._session = registration.id
@@ -76,7 +97,11 @@ class Turn:
         self._replies: list[tuple[str, str, float, Reply]] = []
         self._returned: set[int] = set()  # queues that may have ready events again
         self.subscribed = False
-        self.subscriptions = {each.queue: copy.copy(each) for each in subscriptions}
+        self.subscriptions = {
+            subscription.queue: copy.copy(subscription)
+            for subscription in subscriptions.active()
+            if subscription.wants() or subscription.waiting != subscription.should_wait()
+        }
         self.deliveries: list[Delivery] = []
         self.to_wake: list[tuple[list[str], int]] = []
         self.reports: list[tuple[str, Callable[[KeyedSubscription], None]]] = []
@@ -117,9 +142,9 @@ class Turn:
     def give_back(self, seqs: dict[str, list[int]]) -> bool:
         for queue, numbers in seqs.items():
             self._back += numbers
-            self.subscriptions[queue].let_go(numbers)
+            self._copy(queue).let_go(numbers)
             self.reports.append((queue, methodcaller("returned", numbers)))
-            self.came_back([self.subscriptions[queue].id], urgent=min(numbers) < 0)
+            self.came_back([self._copy(queue).id], urgent=min(numbers) < 0)
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> bool:
@@ -128,7 +153,7 @@ class Turn:
         now = time.time()
         due = now + delay if delay > 0 else None
         if due is None:
-            self.came_back([self.subscriptions[queue].id], urgent=seq < 0)
+            self.came_back([self._copy(queue).id], urgent=seq < 0)
         elif self.next_due is None or due < self.next_due:
             self.next_due = due
         return self._moved(
@@ -168,7 +193,7 @@ class Turn:
         return True
 
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> bool:
-        known = self.subscriptions.get(queue)
+        known = self._copy(queue) if queue in self._known else self.subscriptions.get(queue)
         self.subscribed |= keys is None or known is None or not known.prefetch
         if prefetch == 0:
             if known is not None:
@@ -203,9 +228,7 @@ class Turn:
         """Stores whether publishers should wake this session, and calls ``find_waiting``. With ``renew``, also renews
         the session's lease."""
         for subscription in self.subscriptions.values():
-            # Only a round can tell whether a queue with lines has room.
-            has_room = subscription.empty and subscription.free() > 0
-            waiting = has_room if subscription.demand is None else subscription.prefetch > 0
+            waiting = subscription.should_wait()
             if waiting != subscription.waiting:
                 subscription.waiting = waiting
                 self._connection.execute(
@@ -269,8 +292,14 @@ class Turn:
         self._connection.execute("DELETE FROM events WHERE seq = ?", (seq,))
         return True
 
+    def _copy(self, queue: str) -> Subscription:
+        """Returns this turn's copy of a subscription."""
+        if queue not in self.subscriptions:
+            self.subscriptions[queue] = copy.copy(self._known[queue])
+        return self.subscriptions[queue]
+
     def _left(self, queue: str, seqs: list[int]) -> None:
-        subscription = self.subscriptions[queue]
+        subscription = self._copy(queue)
         subscription.let_go(seqs)
         if subscription.demand is not None:
             self._deleted.setdefault(queue, []).extend(seqs)
@@ -280,8 +309,9 @@ class Turn:
     def came_back(self, queues: Collection[int], urgent: bool = True) -> None:
         """Records that these queues may have ready events again, with ``urgent`` also urgent ones."""
         self._returned.update(queues)
-        for subscription in self.subscriptions.values():
-            if subscription.id in queues:
+        for number in queues:
+            if number in self._names:
+                subscription = self._copy(self._names[number])
                 subscription.empty = False
                 subscription.urgent = subscription.urgent or urgent
 
@@ -309,6 +339,38 @@ def ready(connection: sqlite3.Connection, queue: int, places: Places) -> bool:
     """Returns whether the queue has a ready event in this range of sequence numbers."""
     select = f"SELECT EXISTS (SELECT 1 FROM events WHERE state = {READY} AND queue = ? AND seq BETWEEN ? AND ?)"  # noqa: S608
     return bool(connection.execute(select, (queue, *places)).fetchall()[0][0])
+
+
+def _occupied(state: int, index: str) -> str:
+    """Returns SQL that skips through an index, and finds each queue that has events in this state."""
+    first = f"SELECT min(queue) FROM events INDEXED BY {index} WHERE state = {state}"  # noqa: S608
+    return f"""
+WITH RECURSIVE occupied (id) AS (
+    SELECT ({first}) UNION ALL SELECT ({first} AND queue > occupied.id) FROM occupied WHERE occupied.id IS NOT NULL
+)
+SELECT json_group_array(json_array(occupied.id, ({_end("min", state)}) < 0, ({_end("max", state)}) > 0))
+FROM occupied WHERE occupied.id IS NOT NULL
+"""  # noqa: S608
+
+
+def _end(function: str, state: int) -> str:
+    return f"SELECT {function}(seq) FROM events WHERE state = {state} AND queue = occupied.id"  # noqa: S608
+
+
+_WITH_READY = _occupied(READY, "ready")
+_WITH_BLOCKED = _occupied(BLOCKED, "blocked")
+
+
+def queues_with_ready(connection: sqlite3.Connection) -> list[tuple[int, int, int]]:
+    """Returns the id of each queue that has ready events, whether some are urgent, and whether some are not."""
+    ((rows,),) = connection.execute(_WITH_READY).fetchall()
+    return decode_rows(rows)
+
+
+def queues_with_blocked(connection: sqlite3.Connection) -> list[int]:
+    """Returns the ids of the queues in which an event waits for an earlier one of its key."""
+    ((rows,),) = connection.execute(_WITH_BLOCKED).fetchall()
+    return [number for number, *_ in decode_rows(rows)]
 
 
 def clock_was_set_back(connection: sqlite3.Connection) -> bool:

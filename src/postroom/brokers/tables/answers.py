@@ -1,4 +1,5 @@
-"""Encodes consumers' answers to questions as JSON lines: one for each report, or a single one about an event."""
+"""Encodes questions to consumers as three fields, and their answers as JSON lines: one for each report, or a single
+one about an event."""
 
 from contextlib import suppress
 from typing import Final
@@ -6,10 +7,29 @@ from typing import Final
 import msgspec
 
 from postroom.base.policy.report import InHand, WorkerReport
-from postroom.brokers.questions import Answer, Question
+from postroom.brokers.merged_reports import ACCEPTS_MERGED
+from postroom.brokers.questions import Answer, Question, event_question
+
+MAX_LIST_LENGTH: Final = 300
+"""A question whose list of queues has more characters asks about all queues instead."""
 
 _reports: Final = msgspec.json.Decoder(WorkerReport)
 _of_an_event: "Final[msgspec.json.Decoder[bool | InHand | None]]" = msgspec.json.Decoder(bool | InHand | None)
+
+
+def fields(question: Question) -> tuple[str, str, str]:
+    """Returns a question's queue, event and kind. For a list of queues, the first has their names."""
+    if not isinstance(question, list):
+        return question.queue, question.event, question.how
+    names = " ".join(question)
+    if len(names) > MAX_LIST_LENGTH or not names.isascii():
+        names = ACCEPTS_MERGED if ACCEPTS_MERGED in question else ""
+    return names, "", ""
+
+
+def question_of(queue: str, event: str, how: str) -> Question:
+    """Returns the question that has these ``fields``."""
+    return event_question(queue, event, how) if how else queue.split()
 
 
 def lines(answer: Answer) -> list[bytes]:

@@ -44,6 +44,11 @@ class TableSubscription(Struct, eq=False):
     demand: KeyDemand | None = None
     """Set if the queue's events wait in lines. Then the session takes them only in the rounds of ``keyed``."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the subscription holds nothing, and needs nothing until an event arrives."""
+        raise NotImplementedError
+
     def claimed(self, events: int, size: int, urgent: bool) -> None:
         """Counts the events of a claim as held, and adapts the next claim's limit to their ``size`` in bytes."""
         self.held += events

@@ -30,6 +30,7 @@ class DatabaseThread(Protocol):
     def start(self) -> asyncio.Future[None]: ...
     def stop(self) -> asyncio.Future[None]: ...
     def takes(self, queue: str) -> list[str]: ...
+    def active_lines(self) -> dict[str, KeyedSubscription]: ...
     @property
     def troubled(self) -> bool: ...
 
@@ -132,6 +133,9 @@ class TableSession(Session):
     def key_backlog(self, queue: str) -> KeyBacklog | None:
         keyed = self._thread.keyed.get(queue)
         return None if keyed is None else keyed.backlog
+
+    def queues_with_key_backlog(self) -> list[str]:
+        return [queue for queue, keyed in self._thread.active_lines().items() if keyed.backlog.waiting]
 
     async def owed(self, queue: str) -> int:
         """Returns 1 if any event is ready that this session may claim, and otherwise 0, as also while the prefetch is

@@ -8,7 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Generic
 
 from postroom.brokers.keyed import KeyedSubscription, LineStore
 from postroom.errors import BrokerError
@@ -16,10 +16,11 @@ from postroom.errors import BrokerError
 from .claims import TableSubscription
 from .commands import Command, CommandQueue
 from .session import TableSession
+from .subscriptions import S, Subscriptions
 from .trouble import Trouble
 
 
-class SessionThread(ABC):
+class SessionThread(ABC, Generic[S]):
     """The daemon thread that does the database work of a ``TableSession``.
 
     A subclass implements the abstract methods, and calls those from ``_entered`` to ``_post``. ``kind`` names the
@@ -41,6 +42,7 @@ class SessionThread(ABC):
         self._stopped: asyncio.Future[None] = loop.create_future()
         self._stopping = False
         # Only the thread uses these.
+        self._subscriptions = Subscriptions[S]()
         self._generation = 0
         self._taken: list[Command] = []  # and not yet carried out
         self._trouble = Trouble(logging.getLogger(f"postroom.{kind}"))
@@ -68,6 +70,14 @@ class SessionThread(ABC):
     def troubled(self) -> bool:
         """Whether the thread is backing off after a database error."""
         return self._backoff > 0
+
+    def active_lines(self) -> dict[str, KeyedSubscription]:
+        """Returns the entries of ``keyed`` whose subscriptions are active. The thread calls it too."""
+        keyed = self.keyed
+        if not keyed:
+            return {}
+        queues = (subscription.queue for subscription in self._subscriptions.active())
+        return {queue: keyed[queue] for queue in queues if queue in keyed}
 
     @abstractmethod
     def takes(self, queue: str) -> list[str]:
@@ -118,13 +128,22 @@ class SessionThread(ABC):
         keyed = self.keyed.get(subscription.queue)
         if keyed is None:
             keyed = KeyedSubscription(new_store(), subscription.prefetch, subscription.demand)
-            self.keyed = {**self.keyed, subscription.queue: keyed}
+            self.keyed[subscription.queue] = keyed
         elif (keyed.prefetch, keyed.demand) != (subscription.prefetch, subscription.demand):
             keyed.change(subscription.prefetch, subscription.demand)
 
     def _next_round(self) -> float:
         """Returns the monotonic time at which the next round of ``keyed`` is due."""
-        return min((keyed.due for keyed in self.keyed.values()), default=math.inf)
+        return min((keyed.due for keyed in self.active_lines().values()), default=math.inf)
+
+    def _is_idle(self, subscription: S) -> bool:
+        """Returns whether a subscription and its lines, if it has any, need nothing until an event arrives."""
+        if not subscription.is_idle:
+            return False
+        keyed = self.keyed.get(subscription.queue)
+        if keyed is None:
+            return True
+        return keyed.due == math.inf and (keyed.is_drained or not keyed.prefetch)
 
     def _take_commands(self) -> list[Command]:
         """Returns the commands to run, including those of an earlier turn that failed. Answers False to those whose

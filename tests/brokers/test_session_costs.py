@@ -1,0 +1,129 @@
+"""A session attends only to the queues that have work, and only the session that is concerned wakes up."""
+
+import threading
+from collections import Counter
+
+import pytest
+
+from postroom.base.policy.report import InHand
+from postroom.brokers.postgresql import session_thread as postgresql
+from postroom.brokers.sqlite import liveness
+from postroom.brokers.sqlite import session_thread as sqlite
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL, SQLite, message, new_queue
+from tests.executed_lines import ExecutedLines
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)])
+def site(request):
+    site = SQLite() if request.param == "sqlite" else PostgreSQL(request.getfixturevalue("postgres_server"))
+    yield site
+    site.end()
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Counts the polls and the turns of each session's thread."""
+    calls = {"_poll": Counter(), "_turn": Counter(), "_promote": Counter()}
+
+    def count(kind, name):
+        method = getattr(kind, name)
+
+        def counting(thread, *arguments, **options):
+            method(thread, *arguments, **options)
+            calls[name][thread] += 1
+
+        monkeypatch.setattr(kind, name, counting)
+
+    for kind in (sqlite.SQLiteThread, postgresql.PostgreSQLThread):
+        count(kind, "_poll")
+        count(kind, "_turn")
+    count(postgresql.PostgreSQLThread, "_promote")
+    return calls
+
+
+def poll_every(seconds, monkeypatch):
+    monkeypatch.setattr(postgresql, "POLL_INTERVAL", seconds)
+    monkeypatch.setattr(liveness, "PROBE_INTERVAL", seconds)
+
+
+def wait_for_polls(calls, count):
+    wanted = calls["_poll"].total() + count
+    eventually(lambda: calls["_poll"].total() >= wanted)
+
+
+def test_a_job_and_a_poll_cost_the_same_beside_ten_times_the_queues(site, calls, monkeypatch):
+    poll_every(0.02, monkeypatch)
+    broker, busy = site.broker(), new_queue()
+    lines, previous = ExecutedLines("brokers"), threading.gettrace()
+    threading.settrace(lines)
+    try:
+        consumer = site.consumer()
+    finally:
+        threading.settrace(previous)
+    consumer.subscribe(busy, 1)
+
+    def cost_with(more_queues):
+        for number in range(more_queues):
+            if number % 5:
+                consumer.subscribe(new_queue(), 1)
+            else:
+                consumer.subscribe_ordered(new_queue(), 1)
+        wait_for_polls(calls, 2)
+        (thread,) = calls["_poll"]
+        eventually(lambda: not list(thread._subscriptions.active()), "all subscriptions are at rest")
+        before, polls = lines.count, calls["_poll"].total()
+        for _ in range(3):
+            broker.publish(busy, [message()], 0, 30)
+            consumer.ack(consumer.next(busy, 1))
+            wait_for_polls(calls, 1)
+        # A slow machine polls more often meanwhile.
+        return (lines.count - before) / (calls["_poll"].total() - polls + 20)
+
+    few = cost_with(10)
+    assert 0 < cost_with(90) <= 1.5 * few
+
+
+@pytest.fixture
+def fleet(site, calls, monkeypatch):
+    """Four consumers of one queue, which poll only when they are told to."""
+    poll_every(3600.0, monkeypatch)
+    queue = new_queue()
+    consumers = [site.consumer() for _ in range(4)]
+    for consumer in consumers:
+        consumer.subscribe(queue, 1)
+    eventually(lambda: site.broker().figures(queue).consumers == 4)
+    settle(site.broker())
+    return queue, consumers
+
+
+def settle(broker):
+    """Returns when each session has handled the notifications so far, because it has answered a later one."""
+    for _ in range(2):
+        broker.ask([], 30, lambda *_: False)
+
+
+def test_a_question_about_an_event_wakes_only_its_holder(site, calls, fleet):
+    queue, consumers = fleet
+    broker = site.broker()
+    broker.publish(queue, [event := message()], 0, 30)
+    progress = InHand(True, 1, "", None)
+    for consumer in consumers:
+        consumer.answers[queue, event.id] = progress
+    eventually(lambda: any(consumer.rest() for consumer in consumers))
+    settle(broker)
+    calls["_poll"].clear()
+    for _ in range(3):
+        assert broker.look_in_hand(queue, event.id) == progress
+    assert len(calls["_poll"]) <= 1
+
+
+def test_a_short_delay_wakes_no_herd(site, calls, fleet):
+    queue, consumers = fleet
+    for counts in calls.values():
+        counts.clear()
+    site.broker().publish(queue, [message()], 0.1, 30)
+    eventually(lambda: any(consumer.rest() for consumer in consumers))
+    assert len(calls["_promote"]) <= 1
+    assert len(calls["_poll"]) <= 1
+    assert len(calls["_turn"]) <= 2  # the one that makes it ready, and the one that is called
