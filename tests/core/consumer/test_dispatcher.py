@@ -12,13 +12,14 @@ from hypothesis import strategies as st
 
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
+from postroom.core.consumer.active_queues import ActiveQueues
 from postroom.core.consumer.dispatcher import Dispatcher
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.in_flight import InFlightEvent
-from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.sizing.fixed import FixedSize
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import WorkerKind
+from tests.core.consumer.queue_states import queue_state
 
 
 class Pool:
@@ -27,13 +28,14 @@ class Pool:
     def __init__(self, size, workers):
         self.size, self.now, self.loop = size, 0.0, asyncio.new_event_loop()
         self.queues, self.seconds = [], {}
+        active = ActiveQueues()
         for number, (seconds, options) in enumerate(workers):
             common = {"kind": WorkerKind.FUNCTION, "max_attempts": 1, "backoff": 1, "max_crashes": 1, "max_bytes": 9}
-            self.queues.append(QueueState(QueueDeclaration(name=f"q{number}", **common | options)))
+            self.queues.append(queue_state(QueueDeclaration(name=f"q{number}", **common | options), active))
             self.seconds[f"q{number}"] = seconds
         self.members = [self.executor() for _ in range(size.processes)]
         size.serve(self.queues, self.members)
-        self.dispatcher = Dispatcher(size, self.queues, SimpleNamespace(), self.run, None)
+        self.dispatcher = Dispatcher(size, self.queues, active, SimpleNamespace(), self.run, None)
         self.unstarted, self.allowed, self.running, self.ends = {}, {}, Counter(), []
         self.used, self.numbers = Counter(), itertools.count()
 

@@ -6,13 +6,14 @@ from types import SimpleNamespace
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
+from postroom.core.consumer.active_queues import ActiveQueues
 from postroom.core.consumer.in_flight import Cancelled, InFlight
 from postroom.core.consumer.log import Log
 from postroom.core.consumer.quarantine import Quarantine
-from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import WorkerKind
+from tests.core.consumer.queue_states import queue_state
 
 
 def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
@@ -23,14 +24,15 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
         return True
 
     async def arrive_and_settle():
-        queues = {name: queue_of(name) for name in ("one", "two")}
+        active = ActiveQueues()
+        queues = {name: queue_of(name, active) for name in ("one", "two")}
         in_flight = InFlight()
         settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, Log())
         executors = SimpleNamespace(all=[])
-        deliveries = SimpleNamespace(queues=queues, settlement=settlement, adapt=lambda queue: None)
+        deliveries = SimpleNamespace(queues=queues, active=active, settlement=settlement, adapt=lambda queue: None)
 
         async def arrive(name):
-            pool = SimpleNamespace(served=[queues[name]], stopping=False)
+            pool = SimpleNamespace(stopping=False)
             quarantine = Quarantine(pool, executors, deliveries)
             quarantine.executor = SimpleNamespace(able=True, workload=SimpleNamespace(events={}), alone=True)
             message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
@@ -55,8 +57,8 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         queue = queue_of("one")
         in_flight = InFlight()
         settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
-        deliveries = SimpleNamespace(queues={"one": queue}, settlement=settlement)
-        quarantine = Quarantine(SimpleNamespace(served=[queue], stopping=False), SimpleNamespace(all=[]), deliveries)
+        deliveries = SimpleNamespace(queues={"one": queue}, active=queue.active, settlement=settlement)
+        quarantine = Quarantine(SimpleNamespace(stopping=False), SimpleNamespace(all=[]), deliveries)
         quarantine.executor = SimpleNamespace(able=True, workload=SimpleNamespace(events={}), alone=True)
         event = in_flight.arrived(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.arrived(event)
@@ -67,11 +69,12 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
     asyncio.run(cancel())
 
 
-def queue_of(name):
-    queue = QueueState(
+def queue_of(name, active=None):
+    queue = queue_state(
         QueueDeclaration(
             name=name, kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000
-        )
+        ),
+        active,
     )
     queue.prefetch = 1
     return queue

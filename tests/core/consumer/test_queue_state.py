@@ -13,10 +13,10 @@ from postroom.brokers.session import Delivery
 from postroom.core.consumer import settlement
 from postroom.core.consumer.in_flight import InFlight, InFlightEvent, InFlightState
 from postroom.core.consumer.log import Log
-from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import WorkerKind
+from tests.core.consumer.queue_states import queue_state
 
 DECLARATION = QueueDeclaration(
     name="q", kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None
@@ -52,7 +52,7 @@ def settling(act: Callable[[InFlight, Settlement, Session], None]) -> None:
     async def run() -> None:
         session: Any = Session()
         in_flight = InFlight()
-        queues = {"q": QueueState(DECLARATION)}
+        queues = {"q": queue_state(DECLARATION)}
         act(in_flight, Settlement(session, in_flight, queues, Log()), session)
 
     asyncio.run(run())
@@ -133,7 +133,7 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
     async def run() -> None:
         session: Any = Session()
         in_flight = InFlight()
-        settlement = Settlement(session, in_flight, {"q": QueueState(DECLARATION)}, Log())
+        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, Log())
         settlement.too_large(running(in_flight), 1)
         await settlement.finish(10)
         in_flight.take_back()
@@ -163,7 +163,7 @@ def test_what_cannot_be_put_back_costs_only_that_event(
         asyncio.get_running_loop().set_exception_handler(lambda _, context: mistakes.append(context))
         session: Any = Broken()
         in_flight = InFlight()
-        its = Settlement(session, in_flight, {"q": QueueState(DECLARATION)}, Log())
+        its = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, Log())
         event = running(in_flight)
         event.delivery.message.headers["strange"] = "x"
         its.too_large(event, 1)
@@ -177,19 +177,19 @@ def test_what_cannot_be_put_back_costs_only_that_event(
     asyncio.run(run())
 
 
-def waits(queue: QueueState, *names: str) -> None:
+def waits(queue, *names: str) -> None:
     """Events with these ids have arrived. Those in capitals are urgent."""
     for name in names:
         headers: Headers = {h.URGENT: True} if name.isupper() else {}
         queue.add(InFlightEvent(Delivery("q", Message(name, b"{}", headers, 0.0), 0, name)))
 
 
-def started(queue: QueueState, most: int) -> str:
+def started(queue, most: int) -> str:
     return "".join(event.delivery.message.id for event in queue.waiting.take(most))
 
 
 def test_urgent_events_start_before_those_that_have_waited_longer() -> None:
-    queue = QueueState(DECLARATION)
+    queue = queue_state(DECLARATION)
     waits(queue, *"abc", *"AB")
     assert started(queue, 1) == "A"
     waits(queue, "C")
@@ -197,7 +197,7 @@ def test_urgent_events_start_before_those_that_have_waited_longer() -> None:
 
 
 def test_one_of_five_events_is_not_urgent() -> None:
-    queue = QueueState(DECLARATION)
+    queue = queue_state(DECLARATION)
     waits(queue, *"abcd", *"ABCDEFGHIJ")
     assert started(queue, 14) == "ABCDaEFGHbIJcd"
     order = ""
@@ -210,7 +210,7 @@ def test_one_of_five_events_is_not_urgent() -> None:
 
 
 def test_urgent_events_that_come_back_stay_before_later_ones() -> None:
-    queue = QueueState(DECLARATION)
+    queue = queue_state(DECLARATION)
     waits(queue, *"ab", *"AB")
     queue.waiting.put_back(queue.waiting.take(2))
     waits(queue, "C")

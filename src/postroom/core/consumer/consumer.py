@@ -8,12 +8,13 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.policy.report import WorkerReport
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.settings import default_grace
@@ -173,22 +174,17 @@ class Consumer:
         self._log = consumer_log
         self._hooks = BurialHooks(executors, declared)
         deliveries = self._deliveries = Deliveries(
-            self._broker, loop, own_name, consumer_log, self._hooks, executors, lambda: self._status.reports()
+            self._broker, loop, own_name, consumer_log, self._hooks, executors, self._reports
         )
         self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
         self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(deliveries, stop.give_up)
-        self._metrics = MetricsWriter(self._broker, consumer_log.metrics, lambda: self._status.reports())
-        self._status: Status = Status(
-            deliveries.queues,
-            executors,
-            self._watchdog,
-            consumer_log,
-            own_name,
-            declared.project,
-            deliveries.session.key_backlog,
-        )
+        self._metrics = MetricsWriter(self._broker, consumer_log.metrics, lambda: self._reports(deliveries.queues))
+        self._status = Status(deliveries, executors, self._watchdog, own_name, declared.project)
+
+    def _reports(self, queues: Collection[str]) -> list[WorkerReport]:
+        return self._status.reports(queues)
 
     async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
         """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""

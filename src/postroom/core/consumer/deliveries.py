@@ -2,20 +2,25 @@
 
 import asyncio
 import logging
+import os
+import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.failures import Origin
 from postroom.base.policy.report import InHand, WorkerReport
 from postroom.base.policy.verdict import Moment, Reschedule, why_newer
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
+from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
 from postroom.brokers.questions import Answer, Cancel, Cancelling, Question, StatusQuestion
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import JobDeclaration, QueueDeclaration
 from postroom.errors import BrokerError
 
+from .active_queues import ActiveQueues
 from .choice import require_support
 from .executors import Executors
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
@@ -47,16 +52,18 @@ class Deliveries:
         log: Log,
         hooks: Hooks,
         executors: Executors | None = None,
-        report: Callable[[], list[WorkerReport]] = list,
+        report: Callable[[Collection[str]], list[WorkerReport]] = lambda queues: [],
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.queues: dict[str, QueueState] = {}
+        self.active = ActiveQueues()
+        self.arrivals: set[str] = set()  # the queues that have delivered since the watchdog's last check
         self.log = log
         self.in_flight = InFlight()
         self.session = broker.session(loop, self, name)
         self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
-        self.yielded: set[QueueState] = set()  # left to other consumers, until this one has a thread for them
+        self.yielded: dict[QueueState, None] = {}  # left to other consumers, until this one has a thread for them
         self.connected = True
         self.turns = 0  # grows whenever events arrive, or an ordered one may run
         self._broker = broker
@@ -74,9 +81,11 @@ class Deliveries:
         """Sets the queues that this consumer serves, and unsubscribes from all others. Raises
         DeclarationError if the broker cannot enforce their options."""
         require_support(declarations, self._broker)
+        origin = Origin(socket.gethostname(), os.getpid(), time.time())
+        now = time.monotonic()
         for declaration in declarations:
             if declaration.name not in self.queues:
-                self._add_queue(declaration)
+                self._add_queue(declaration, origin, now)
                 continue
             queue = self.queues[declaration.name]
             if declaration.throttle is not None and queue.throttling is not None:
@@ -84,24 +93,28 @@ class Deliveries:
         for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):
             self.unsubscribe(self.queues[name])
 
-    def _add_queue(self, declaration: QueueDeclaration) -> None:
+    def _add_queue(self, declaration: QueueDeclaration, origin: Origin, now: float) -> None:
         order = KeyOrder(self._turn, lambda: self.adapt(queue)) if declaration.ordered else None
         has_lines = self._broker.keeps_lines and declaration.keys is not None
-        queue = self.queues[declaration.name] = QueueState(declaration, order, has_lines)
+        queue = self.queues[declaration.name] = QueueState(declaration, self.active, origin, now, order, has_lines)
 
     def subscribe(self, queue: QueueState, executors: int) -> None:
         """Subscribes to the queue, which so many ``executors`` can serve."""
         queue.executors = executors
-        self.yielded.discard(queue)
+        self.active.add(queue)
+        self.yielded.pop(queue, None)
         self.adapt(queue)
 
     def unsubscribe(self, queue: QueueState) -> None:
         """Unsubscribes from the queue, and returns its waiting events to the broker."""
+        if queue.executors:
+            queue.unserved_since = time.monotonic()
         queue.executors = 0
-        self.yielded.discard(queue)
+        self.yielded.pop(queue, None)
         self._stop_taking(queue)
 
     def _stop_taking(self, queue: QueueState) -> None:
+        self.active.add(queue)
         queue.paused = False  # the session reports neither a pause nor its end until the next subscription
         if queue.prefetch is not None:
             queue.prefetch = None
@@ -156,13 +169,13 @@ class Deliveries:
         if not shared:
             self.take_again(queue)
         elif queue.executors and is_full():
-            self.yielded.add(queue)
+            self.yielded[queue] = None
             self._stop_taking(queue)
 
     def take_again(self, queue: QueueState) -> None:
         """Subscribes again to a queue that was left to other consumers."""
         if queue in self.yielded:
-            self.yielded.remove(queue)
+            del self.yielded[queue]
             self.adapt(queue)
 
     def _room(self, queue: QueueState) -> int:
@@ -178,7 +191,9 @@ class Deliveries:
         for delivery in deliveries:
             if queue is None or queue.name != delivery.queue:
                 queue = self.queues[delivery.queue]
-                queue.arrived, queue.paused = True, False
+                queue.paused = False
+                self.active.add(queue)
+                self.arrivals.add(queue.name)
             event = self.in_flight.arrived(delivery)
             if (
                 delivery.is_duplicate
@@ -389,7 +404,9 @@ class Deliveries:
             if question.how not in tuple(Cancelling):  # a later version's
                 return False
             return self._cancel(question.queue, question.event, Cancelling(question.how))
-        return [report for report in self._report() if report.queue in (question or [report.queue])]
+        queues = [name for name in question if name != ACCEPTS_MERGED]
+        reports = self._report(queues or self.queues)
+        return merged(reports) if ACCEPTS_MERGED in question else reports
 
     def _look(self, queue: str, event_id: str) -> InHand | None:
         for event in self.in_flight.find(queue, event_id):

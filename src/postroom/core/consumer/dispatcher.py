@@ -18,6 +18,7 @@ from operator import attrgetter
 
 from msgspec import Struct
 
+from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
 from .executors import Executors
 from .in_flight import InFlightEvent
@@ -47,11 +48,14 @@ class Dispatcher:
         self,
         size: PoolSize,
         queues: list[QueueState],
+        active: ActiveQueues,
         executors: Executors,
         run: Run,
         later: Callable[[QueueState, float], None],
     ) -> None:
         self.queues = queues
+        self._own = {queue.name: queue for queue in queues}
+        self._active = active
         self._size = size
         self._executors = executors
         self._run = run
@@ -67,16 +71,18 @@ class Dispatcher:
         queues."""
         self._size.count_slots()
         competing = []
-        for queue in self.queues:
-            if queue.waiting:
-                if queue.name in self._competing:
-                    competing.append(queue)
-                else:
-                    self._send_all(queue)
+        for queue in self._active.with_waiting():
+            if queue.name in self._competing:
+                competing.append(queue)
+            elif queue.name in self._own:
+                self._send_all(queue)
         if len(competing) == 1:
             self._send_all(competing[0])
         elif competing:
             self._share(competing)
+
+    def serves(self, queue: QueueState) -> bool:
+        return queue.name in self._own
 
     def ran(self, queue: QueueState, seconds: float) -> None:
         """Adds ``seconds`` to the queue's run time, which decides its priority when queues compete."""

@@ -103,6 +103,9 @@ class ExecutorPool:
         """The pool's queues, or an empty list while it is not serving."""
         return self._dispatcher.queues if self.serving else []
 
+    def serves(self, queue: QueueState) -> bool:
+        return self.serving and self._dispatcher.serves(queue)
+
     @property
     def _able(self) -> bool:
         return any(executor.able for executor in self._members)
@@ -207,7 +210,7 @@ class ExecutorPool:
         for queue, declaration in zip(queues, declarations, strict=True):
             queue.declaration = declaration
         self._size.serve(queues, self._members)
-        return Dispatcher(self._size, queues, self._executors, self._assign, later)
+        return Dispatcher(self._size, queues, self._deliveries.active, self._executors, self._assign, later)
 
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
@@ -444,11 +447,10 @@ class ExecutorPool:
         self._dispatcher.feed()
         for executor in self._members:
             executor.flush()
-        for queue in self._dispatcher.queues if self._deliveries.yielded else ():
-            if queue in self._deliveries.yielded and not self._dispatcher.is_full_for(queue):
+        for queue in list(self._deliveries.yielded):
+            if self.serves(queue) and not self._dispatcher.is_full_for(queue):
                 self._deliveries.take_again(queue)
-        with_suspects = [queue for queue in self._dispatcher.queues if queue.suspects.groups]
-        if with_suspects or self._quarantine.executor is not None:
+        if self._quarantine.executor is not None or self._deliveries.active.with_suspects():
             self._quarantine.feed()
         if "check" not in self._timers and self._size.needs_checks:
             self._check_soon()
@@ -524,7 +526,7 @@ class ExecutorPool:
         """Returns whether this executor has async queues that Postroom has put together. A pool whose size the
         command has given is never split."""
         shared = executor.shared and not executor.alone and self._size.splits_blocked_loops
-        return shared and any(queue.kind.is_async for queue in self.declarations)
+        return shared and any(executor.workload.queues[name].kind.is_async for name in executor.workload.slots)
 
     def _resize(self, lag: float) -> None:
         """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
@@ -561,7 +563,7 @@ class ExecutorPool:
         if executor.alone:
             if spent and not executor.workload.events:
                 executor.end()
-        elif spent or (executor.workload.memory and any(map(executor.workload.is_over_memory, self.declarations))):
+        elif spent or (executor.workload.memory and executor.workload.is_over_any_memory()):
             self._retire(executor)
 
     def _retire(self, executor: ExecutorProcess) -> None:

@@ -63,17 +63,13 @@ class ExecutorMemory:
                     if executor.status is None:
                         watched.glimpse()
 
-    def reports(self) -> dict[str, list[ExecutorReport]]:
-        """Returns the uptime and memory reports of the executors, by the queues that they serve."""
+    def reports(self) -> dict[ExecutorProcess, ExecutorReport]:
+        """Returns the uptime and the memory of each executor."""
         now = time.monotonic()
-        found: dict[str, list[ExecutorReport]] = {}
+        found = {}
         for executor in self._executors.all:
             watched = self._watched.get(executor) or _Watched(executor)
-            recycled = any(
-                queue.recycle_memory or queue.recycle_events for queue in executor.workload.queues.values()
-            )
-            growth, up = 0.0 if recycled else watched.trend.growth, max(0.0, now - watched.began)
-            report = ExecutorReport(executor.pid, up, resident(executor.pid), growth, watched.suspects)
-            for queue in executor.workload.queues:
-                found.setdefault(queue, []).append(report)
+            growth = 0.0 if executor.workload.is_recycled else watched.trend.growth
+            up = max(0.0, now - watched.began)
+            found[executor] = ExecutorReport(executor.pid, up, resident(executor.pid), growth, watched.suspects)
         return found

@@ -40,8 +40,7 @@ class Pool(Protocol):
 
     stopping: bool
 
-    @property
-    def served(self) -> list[QueueState]: ...
+    def serves(self, queue: QueueState) -> bool: ...
     def start_one(self, alone: bool) -> ExecutorProcess: ...
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
 
@@ -108,7 +107,7 @@ class Quarantine:
         lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
         queue = self._deliveries.queues[event.delivery.queue]
         if self._is_free():
-            queue.suspects.is_expected = True
+            queue.expect_suspect()
             # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
             then = partial(self._settlement.after_these, partial(self._keep, event, queue))
             asyncio.get_running_loop().call_soon(then)
@@ -128,7 +127,7 @@ class Quarantine:
         """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
         if self.executor is None or not self.executor.able:
             return False
-        if any(queue.suspects.groups or queue.suspects.is_expected for queue in self._deliveries.queues.values()):
+        if self._deliveries.active.with_suspects():
             return False
         return not any(executor.alone and executor.workload.events for executor in self._executors.all)
 
@@ -144,7 +143,7 @@ class Quarantine:
     def feed(self) -> None:
         """Starts the next group of suspects that its queue's limits allow, if the quarantine executor is idle. Starts
         that executor on demand, and schedules its end if no suspect can run."""
-        queues = [queue for queue in self._pool.served if queue.suspects.groups]
+        queues = [queue for queue in self._with_suspects() if queue.suspects.groups]
         queue = next(filter(self._has_room, queues), None)
         if queue is not None:
             self.open()
@@ -165,6 +164,9 @@ class Quarantine:
             self._pool.run(executor, queue, events)
         else:
             self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
+
+    def _with_suspects(self) -> list[QueueState]:
+        return [queue for queue in self._deliveries.active.with_suspects() if self._pool.serves(queue)]
 
     async def _note(self, event: InFlightEvent) -> None:
         await self._settlement.note_alone(event)
@@ -187,10 +189,10 @@ class Quarantine:
 
     def reopen(self, delay: float) -> None:
         """Restarts the quarantine executor after ``delay`` seconds, if suspects are waiting."""
-        if any(queue.suspects.groups for queue in self._pool.served):
+        if any(queue.suspects.groups for queue in self._with_suspects()):
             self._timers.at("open", delay, self.feed)
 
     def _dismiss(self) -> None:
-        awaited = any(queue.suspects.is_expected for queue in self._pool.served)
+        awaited = any(queue.suspects.is_expected for queue in self._with_suspects())
         if self.executor is not None and not self.executor.workload.events and not awaited:
             self.executor.end()

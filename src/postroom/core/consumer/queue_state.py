@@ -1,9 +1,8 @@
 """A consumer's local state for one queue: the waiting events, their order, and the prefetch."""
 
-import os
-import socket
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain
 from typing import Final
 
@@ -15,6 +14,7 @@ from postroom.brokers.session import KeyDemand
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 
+from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent
 from .key_order import KeyOrder
@@ -33,22 +33,34 @@ WithExecutors = Callable[["QueueState"], tuple[Iterable[InFlightEvent], Iterable
 
 
 class QueueState:
-    """The local state of one queue. It outlives executors: a reload replaces only ``declaration``.
+    """The local state of one queue. It outlives executors: a reload replaces only ``declaration``. The consumer
+    ``origin`` has served it from the monotonic time ``since``.
 
     A redelivered event may have killed its previous consumer. Two flags rule that out: ``after_outage`` is set from a
     broker outage until the first new event, and ``outlasts`` if events run longer than the broker allows.
     """
 
-    def __init__(self, declaration: QueueDeclaration, order: KeyOrder | None = None, has_lines: bool = False) -> None:
+    def __init__(
+        self,
+        declaration: QueueDeclaration,
+        active: ActiveQueues,
+        origin: Origin,
+        since: float,
+        order: KeyOrder | None = None,
+        has_lines: bool = False,
+    ) -> None:
+        self.active = active
         self.declaration = declaration
         self.has_lines = has_lines  # the broker decides which events may start
         self.demand: KeyDemand | None = None  # of the subscription
         self.name = declaration.name
-        self.waiting = WaitingEvents()
+        self.waiting = WaitingEvents(partial(active.add_with_waiting, self))
         self.suspects = Suspects()
-        self.timing = Timing()
+        self.timing = Timing(since)
         self.orphans: dict[InFlightEvent, float] = {}  # with the monotonic time of their last sign of life
         self.executors = 0  # 0 while none can start
+        self.unserved_since = self.timing.tally.began  # when it last had executors
+        self.active_since = since  # when it was last added to ``active``
         self.slots = 1  # how many of its events, or batches, can run at a time
         self.has_reserve = False  # an urgent event may start even if all these slots are in use
         self.needs_own_process = False  # an event has shown that it is not thread-safe
@@ -64,8 +76,7 @@ class QueueState:
         self.paused = False
         self.after_outage = False
         self.outlasts = False
-        self.arrived = False  # an event has arrived since the watchdog's last check
-        self.failures = Failures(Origin(socket.gethostname(), os.getpid(), time.time()))
+        self.failures = Failures(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
 
     def attach(self, feed: Callable[[], None], run_alone: Callable[[InFlightEvent], None] | None = None) -> None:
@@ -122,6 +133,15 @@ class QueueState:
         if has_own_limit and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
             self.timing.had_long_limit = True
         self.waiting.add(event)
+
+    def add_suspects(self, group: list[InFlightEvent]) -> None:
+        """Has these events run together in isolation, before all others."""
+        self.suspects.groups.appendleft(group)
+        self.active.add_with_suspects(self)
+
+    def expect_suspect(self) -> None:
+        self.suspects.is_expected = True
+        self.active.add_with_suspects(self)
 
     def next(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
         """Removes and returns the next events for an executor with room for ``most``: only one if the queue has

@@ -32,7 +32,8 @@ class Rebalancer:
 
     def run(self) -> None:
         """Moves the events that wait too long."""
-        busy = [queue for queue in self._dispatcher.queues if queue.waiting or self._size.held(queue)]
+        active = [queue for queue in self._deliveries.active.all() if self._dispatcher.serves(queue)]
+        busy = [queue for queue in active if queue.waiting or self._size.held(queue)]
         running: dict[str, RunTimes] = {}
         for executor in self._members:
             if not executor.ready:
@@ -43,7 +44,7 @@ class Rebalancer:
             if not queue.is_batch:
                 self._recall_if_slow(queue, running.get(queue.name, {}))
                 self._share_if_stalled(queue, running.get(queue.name, {}))
-        for queue in self._dispatcher.queues:
+        for queue in active:
             self._yield_if_full(queue)
 
     def _recall_if_slow(self, queue: QueueState, running: RunTimes) -> None:
@@ -83,7 +84,7 @@ class Rebalancer:
         interval = prefetch.HELD_SECONDS if has_yielded else self._size.yields_after
         if not is_waiting and not has_yielded:
             queue.timing.served_at = now
-        elif now - queue.timing.served_at > interval:
+        elif now - max(queue.timing.served_at, queue.active_since) > interval:
             queue.timing.served_at = now  # so the broker is asked once in each interval
             self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
 

@@ -175,7 +175,7 @@ class Settlement:
             for event in its:
                 event.state = InFlightState.WAITING
             if alone:  # in isolation, before all others
-                queue.suspects.groups.appendleft(its)
+                queue.add_suspects(its)
             else:
                 queue.waiting.put_back(its)
             fed.append(queue)

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Final
 
@@ -26,8 +26,9 @@ from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.headers import name_of
 from postroom.core.executor.protocol import GetStacks
 
+from .deliveries import Deliveries
+from .executor_process import ExecutorProcess
 from .executors import Executors
-from .log import Log
 from .memory import ExecutorMemory
 from .queue_state import QueueState
 from .watchdog import Watchdog
@@ -48,27 +49,29 @@ class Status:
 
     def __init__(
         self,
-        queues: Mapping[str, QueueState],
+        deliveries: Deliveries,
         executors: Executors,
         watchdog: Watchdog,
-        log: Log,
         name: str,
         project: list[str],
-        key_backlog: Callable[[str], KeyBacklog | None],
     ) -> None:
-        self._key_backlog = key_backlog
+        self._session = deliveries.session
+        self._key_backlog = deliveries.session.key_backlog
+        self._active = deliveries.active
         self.stopping = False
         self.release = ""
         self._project = project
         self._disks: list[disks.Disk] = []
         self._memory = ExecutorMemory(executors)
-        self._queues = queues
+        self._queues = deliveries.queues
         self._executors = executors
         self._watchdog = watchdog
-        self._log = log
+        self._log = deliveries.log
         self._name = f"{name} on {socket.gethostname()}"
         self._room: set[str] = set()
-        self._able: dict[str, float] = {}  # when an executor was last seen to be ready, by the queue's name
+        self._resting: set[str] = set()  # the queues that were empty at each check since they left the active ones
+        self._checked_at = 0.0
+        self._occupants_of: dict[tuple[frozenset[int], bool], list[Occupant]] = {}  # during one call of ``reports``
 
     async def run(self) -> None:
         """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
@@ -85,25 +88,46 @@ class Status:
         counts as empty if its prefetch was at most half used, and not stalled, at two checks in a row."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            now = time.monotonic()
-            self._able |= {queue.name: now for queue in self._queues.values() if queue.executors}
-            room = {queue.name for queue in self._queues.values() if self._has_room(queue)}
-            for name in room & self._room:
-                self._queues[name].emptied = now
-            self._room = room
+            self._find_empty_queues()
             for executor in self._executors.all:
                 if executor.able and any(self._runs_long(busy) for busy in executor.workload.busy()):
                     executor.send(GetStacks())
 
+    def _find_empty_queues(self) -> None:
+        """Looks at the active queues. One that is empty and holds no event leaves them, and counts as empty from
+        then on."""
+        for name in (*self._watchdog.waiting, *self._session.queues_with_key_backlog()):
+            self._active.add(self._queues[name])
+        now = time.monotonic()
+        with_room = set()
+        for queue in self._active.all():
+            if queue.name in self._resting:
+                self._resting.remove(queue.name)
+                self._room.add(queue.name)
+                queue.emptied = self._checked_at
+            if not self._has_room(queue):
+                continue
+            with_room.add(queue.name)
+            if queue.name in self._room:
+                queue.emptied = now
+                if not self._in_hand(queue):
+                    self._active.remove(queue)
+                    self._resting.add(queue.name)
+        self._room = with_room
+        self._checked_at = now
+
     def healthy(self) -> bool:
         """Returns whether the watchdog is active and no queue is starved, so False only if a restart could help. An
         idle consumer is healthy, even during a broker outage."""
-        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._queues))
+        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._watchdog.waiting))
 
-    def reports(self) -> list[WorkerReport]:
+    def reports(self, queues: Collection[str]) -> list[WorkerReport]:
+        """Returns a report for each of these queues that the consumer serves."""
         now = time.monotonic()
-        running, processes = self._running(), self._memory.reports()
-        return [self._report(queue, now, running, processes.get(name, [])) for name, queue in self._queues.items()]
+        running = self._running()
+        processes = self._memory.reports()
+        self._occupants_of.clear()
+        return [self._report(self._queues[name], now, running, processes) for name in queues if name in self._queues]
 
     def _running(self) -> dict[str, list[Running]]:
         """Returns the running events by queue, including those in the quarantine and in executors with old code."""
@@ -128,7 +152,7 @@ class Status:
             return backlog.waiting <= backlog.delayed + backlog.behind_retries and self._in_hand(queue) <= max(
                 wanted // 2, queue.slots - 1
             )
-        if wanted is None or self._in_hand(queue) > wanted // 2 or self._watchdog.waits(queue.name):
+        if wanted is None or self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
             return False
         return not self._is_stalled(queue) if queue.throttling is None else queue.throttling.put_off == 0
 
@@ -140,8 +164,14 @@ class Status:
         return time.monotonic() - (queue.timing.tally.latest or queue.timing.tally.began) > CHECK_INTERVAL
 
     def _report(
-        self, queue: QueueState, now: float, by_queue: Mapping[str, list[Running]], processes: list[ExecutorReport]
+        self,
+        queue: QueueState,
+        now: float,
+        by_queue: Mapping[str, list[Running]],
+        processes: Mapping[ExecutorProcess, ExecutorReport],
     ) -> WorkerReport:
+        pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
+        emptied = self._checked_at if queue.name in self._resting else queue.emptied
         tally, slots = queue.timing.tally, queue.slots
         running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
@@ -161,7 +191,7 @@ class Status:
             done=tally.done,
             in_hand=self._in_hand(queue),
             quiet=None if tally.latest is None else now - tally.latest,
-            emptied=None if queue.emptied is None else now - queue.emptied,
+            emptied=None if emptied is None else now - emptied,
             problem=self._problem(queue, now),
             running=running,
             stopping=self.stopping,
@@ -170,14 +200,14 @@ class Status:
             failures=queue.failures.report(now, self.release),
             project=self._project,
             release=self.release,
-            processes=processes,
+            processes=pool,
             grace=self._executors.grace,
             busiest=self._busiest(queue, backlog),
             disks=self._disks,
             payloads=self._payloads(queue, {its.event for its in running}),
             history=self._log.history_progress(),
             batched=self._batched(queue) if running and queue.is_batch else 0,
-            occupants=[] if running else self._occupants(queue, by_queue),
+            occupants=[] if running else self._occupants(queue, pool, by_queue),
             orphans=len(queue.orphans),
             commonest_name=self._commonest_name(queue, running),
             bottleneck=self._bottleneck(queue, len(by_queue.get(queue.name, ()))),
@@ -190,12 +220,21 @@ class Status:
             return queue.bottleneck if running >= queue.slots else ""
         return queue.bottleneck if self._in_hand(queue) >= queue.slots else ""
 
-    def _occupants(self, queue: QueueState, running: Mapping[str, list[Running]]) -> list[Occupant]:
+    def _occupants(
+        self, queue: QueueState, pool: list[ExecutorReport], running: Mapping[str, list[Running]]
+    ) -> list[Occupant]:
         """Returns the queues whose running events share threads, or an event loop, with this queue."""
-        pool = {executor.pid for executor in self._executors.all if queue.name in executor.workload.queues}
+        key = frozenset(executor.pid for executor in pool), queue.declaration.kind.is_async
+        if key not in self._occupants_of:
+            self._occupants_of[key] = self._find_occupants(*key, running)
+        return self._occupants_of[key]
+
+    def _find_occupants(
+        self, pool: frozenset[int], is_async: bool, running: Mapping[str, list[Running]]
+    ) -> list[Occupant]:
         found = []
         for name, events in running.items():
-            competes = self._queues[name].declaration.kind.is_async == queue.declaration.kind.is_async
+            competes = self._queues[name].declaration.kind.is_async == is_async
             if competes and (in_pool := [each for each in events if each.executor in pool]):
                 longest = max(in_pool, key=lambda each: each.seconds)
                 found.append(Occupant(name, len(in_pool), structs.replace(longest, stack="", progress=None)))
@@ -237,7 +276,7 @@ class Status:
         *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
         if last:
             return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
-        seconds = now - self._able.get(queue.name, queue.timing.tally.began)
+        seconds = now - queue.unserved_since
         return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
 
     def _in_hand(self, queue: QueueState) -> int:

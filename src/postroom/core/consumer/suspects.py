@@ -33,6 +33,11 @@ class Suspects:
         """Forgets a suspect, when it starts in isolation or gets a header that marks it."""
         self._ids.pop(event.delivery.message.id, None)
 
+    @property
+    def any(self) -> bool:
+        """Whether a suspect waits, or is about to."""
+        return bool(self.groups) or self.is_expected
+
     def arrived(self) -> None:
         self._arrived_at = time.monotonic()
 

@@ -13,10 +13,12 @@ from .in_flight import InFlightEvent
 
 class WaitingEvents(deque[InFlightEvent]):
     """The events in the order of their start. Read it like any deque, but change it only with the methods below,
-    which keep urgent events in front. ``since`` is the monotonic time from which the first batch has waited."""
+    which keep urgent events in front. ``since`` is the monotonic time from which the first batch has waited.
+    ``on_first`` is called whenever events begin to wait."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_first: Callable[[], None]) -> None:
         super().__init__()
+        self._on_first = on_first
         self.since = 0.0
         self._urgent = 0  # the length up to and including the last urgent event
         self._in_a_row = 0  # consecutive urgent events up to there, including those that have started
@@ -25,7 +27,7 @@ class WaitingEvents(deque[InFlightEvent]):
         """Adds the event at the end, or after the last urgent one if it is urgent. After ``IN_A_ROW`` urgent events
         in a row, one ordinary event stays ahead of it."""
         if not self:
-            self.since = time.monotonic()
+            self._begin()
         headers = event.delivery.message.headers
         if h.are_usual(headers) or not h.urgent(headers):
             self.append(event)
@@ -61,7 +63,7 @@ class WaitingEvents(deque[InFlightEvent]):
         """Puts the events back at the front, in their order. They stay behind older events with a recorded start,
         because an executor that is over its memory limit gives those back one at a time."""
         if not self:
-            self.since = time.monotonic()
+            self._begin()
         older = []
         while events and self and self[0].noted:
             if self[0].delivery.message.published > events[0].delivery.message.published:
@@ -110,6 +112,10 @@ class WaitingEvents(deque[InFlightEvent]):
             self.remove(event)
             if self._urgent:
                 self._find_urgent()
+
+    def _begin(self) -> None:
+        self.since = time.monotonic()
+        self._on_first()
 
     def _find_urgent(self) -> None:
         places = (place for place, event in enumerate(self, 1) if h.urgent(event.delivery.message.headers))

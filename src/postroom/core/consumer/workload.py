@@ -68,11 +68,13 @@ class Workload:
         self.has_same_broker = True  # Another database would never accept the epoch of a delivery.
         self._on_empty = on_empty
         self._recycling: list[QueueDeclaration] = []
+        self._memory_limit: float = math.inf  # the lowest ``recycle_memory`` of the queues
         self._latest_place = 0
         self._recalled: set[int] = set()
 
     def serve(self, queues: list[QueueDeclaration]) -> None:
         self.queues = {queue.name: queue for queue in queues}
+        self._memory_limit = min((queue.recycle_memory for queue in queues if queue.recycle_memory), default=math.inf)
         self._recycling = [queue for queue in queues if queue.recycle_events is not None]
         self.load = {queue.name: 0 for queue in queues}
 
@@ -88,6 +90,14 @@ class Workload:
 
     def is_over_memory(self, queue: QueueDeclaration) -> bool:
         return queue.recycle_memory is not None and self.memory >= queue.recycle_memory
+
+    def is_over_any_memory(self) -> bool:
+        return self.memory >= self._memory_limit
+
+    @property
+    def is_recycled(self) -> bool:
+        """Whether one of the queues has the executor replaced from time to time."""
+        return bool(self._recycling) or self._memory_limit < math.inf
 
     def is_spent(self, ran: QueueDeclaration) -> bool:
         """Returns whether ``recycle_events`` calls for a new executor: its finished events plus those that it holds

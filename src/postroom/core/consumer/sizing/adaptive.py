@@ -72,6 +72,7 @@ class AdaptiveSize(PoolSize):
         self._profiles: dict[str, QueueProfile] = {}
         self._active: dict[str, QueueProfile] = {}
         self._loads: dict[ExecutorProcess, ExecutorLoad] = {}
+        self._with_old_code: set[str] = set()
         self._shrinking_since: dict[str, float] = {}
         self._measured_at = time.monotonic()
         self._measure_at = 0.0  # the earliest time of the next measurement
@@ -211,7 +212,7 @@ class AdaptiveSize(PoolSize):
 
     @property
     def needs_checks(self) -> bool:
-        return bool(self._active) or self.processes > 1 or any(queue.with_old_code for queue in self._queues)
+        return bool(self._active) or self.processes > 1 or bool(self._with_old_code)
 
     def isolate(self, queue: QueueState) -> bool:
         if queue.declaration.kind is not WorkerKind.FUNCTION:
@@ -290,11 +291,19 @@ class AdaptiveSize(PoolSize):
             self._resources.count_connections(counter)
         self._set_processes(now, self._needed_processes(busy))
         changed = self._assign_slots(busy, now)
-        for queue in self._queues:
-            old = with_old_code.get(queue.name, 0)
+        return changed + self._count_old_code(with_old_code)
+
+    def _count_old_code(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
+        """Tells the queues how many of their events other pools hold, and returns those where that has changed."""
+        changed = []
+        names = sorted(name for name in self._with_old_code.union(with_old_code) if name in self._ceilings)
+        for name in names:
+            queue = self._known[name]
+            old = with_old_code.get(name, 0)
             if old != queue.with_old_code and queue.has_reserve:
                 queue.with_old_code = old
                 changed.append(queue)
+        self._with_old_code = {name for name in names if self._known[name].with_old_code}
         return changed
 
     def _measure(self, now: float) -> None:

@@ -1,0 +1,11 @@
+"""The state of a queue, for tests of single parts of the consumer."""
+
+import time
+
+from postroom.base.policy.failures import Origin
+from postroom.core.consumer.active_queues import ActiveQueues
+from postroom.core.consumer.queue_state import QueueState
+
+
+def queue_state(declaration, active=None):
+    return QueueState(declaration, active or ActiveQueues(), Origin(), time.monotonic())
