@@ -5,10 +5,10 @@ a base of 100 declared jobs and 2 workers, on SQLite and PostgreSQL. ``costs`` i
 installation. They all idle during the same minute, and then take turns at each operation.
 
 A cost is that of the web process, the workers and the server together. It may grow by half. Where the answer grows
-too, it may grow with the size, plus a fifth for noise. An operation's cost is that of its cheapest batch, because the
-workers' timers and other programs only add to a batch. So it leaves out what a worker does later, such as writing the
-history. A cost below its floor in ``FLOORS`` counts as the floor, so that tiny values decide no ratio. On SQLite, the
-CPU times include the counting.
+too, it may grow with the size, plus a fifth for noise. An operation's cost is the median of a few batches, less what
+the installation usually consumes in that time when it is idle. It leaves out what the workers do later, such as
+writing the history. A cost below its floor in ``FLOORS`` or ``LONG_FLOORS`` counts as the floor, so that tiny values
+decide no ratio. On SQLite, the CPU times include the counting.
 
 Two more rows run on every broker, and need an idle machine:
 
@@ -25,7 +25,9 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
+from statistics import median_low
 
 from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
 from benchmarks.speed.growth_installation import Application, Installation, OperationFailed, Size, installation
@@ -52,7 +54,7 @@ LOOKUPS = ("status_waiting", "status_delayed", "status_running", "status_kept", 
 AT_ONCE = 4
 """The number of installations that prepare themselves at the same time."""
 BATCHES = 5
-BATCH_SIZE = 20
+BATCH_SIZE = 50
 BATCH_SECONDS = 0.15
 """A batch begins no further call after this time."""
 OPERATION_SECONDS = 3.0
@@ -142,6 +144,7 @@ class Survey:
         self._short = short
         self.costs: Costs = {site.size: {} for site in installations}
         self.failures: list[str] = []
+        self._idle_rates: dict[Size, Figures] = {}
         self._footprints: Costs = {site.size: {} for site in installations}
 
     def measure_all(self) -> None:
@@ -167,13 +170,17 @@ class Survey:
         return {"idle minute of a worker": rounded(idle), **self._footprints[size]}
 
     def _idle(self) -> None:
-        seconds = 2 if self._short else 60
+        """Measures the idle minute. Its median second has the workers' polls, but not their rarer timers."""
         time.sleep(0 if self._short else SETTLING)
-        before = [(time.monotonic(), site.totals()) for site in self._installations]
-        time.sleep(seconds)
-        for site, (began, totals) in zip(self._installations, before, strict=True):
-            minutes = (time.monotonic() - began) / 60
-            self.costs[site.size]["idle"] = _cost(totals, site.totals(), minutes)
+        end = time.monotonic() + (2 if self._short else 60)
+        readings = {site.size: [site.totals()] for site in self._installations}
+        while time.monotonic() < end:
+            time.sleep(1)
+            for site in self._installations:
+                readings[site.size].append(site.totals())
+        for size, totals in readings.items():
+            self.costs[size]["idle"] = _cost(_rates_between(totals[0], totals[-1]), 60)
+            self._idle_rates[size] = _medians([_rates_between(*pair) for pair in pairwise(totals)])
         progress("measured: idle")
 
     def _measure(self, operation: str, batches: int, calls: int, warm_up: int = 8, interval: float = 0.0) -> None:
@@ -198,7 +205,7 @@ class Survey:
                     remaining.remove(site)
         for size, costs in found.items():
             if costs:
-                self.costs[size][operation] = {name: min(cost[name] for cost in costs) for name in costs[0]}
+                self.costs[size][operation] = _medians(costs)
         progress(f"measured: {operation}")
 
     def _batch(self, site: Installation, operation: str, most: int, seconds: float) -> Figures | None:
@@ -213,7 +220,10 @@ class Survey:
             progress(f"failed: {site.size}: {error}")
             return None
         time.sleep(0.01)  # the workers finish what the last call has caused
-        return _cost(before, site.totals(), max(calls, 1))
+        after = site.totals()
+        idle = self._idle_rates[site.size]
+        rates = {name: max(0.0, rate - idle[name]) for name, rate in _rates_between(before, after).items()}
+        return _cost(rates, (after["clock"] - before["clock"]) / max(calls, 1))
 
     def _note_footprints(self, moment: str) -> None:
         for site in self._installations:
@@ -221,10 +231,20 @@ class Survey:
                 self._footprints[site.size][moment] = rounded(site.footprint())
 
 
-def _cost(before: Figures, after: Figures, units: float) -> Figures:
-    cost = {name: (after[name] - before[name]) / units for name in after}
+def _rates_between(before: Figures, after: Figures) -> Figures:
+    """Returns what was consumed in each second between two totals."""
+    seconds = after["clock"] - before["clock"]
+    return {name: (after[name] - before[name]) / seconds for name in after if name != "clock"}
+
+
+def _cost(rates: Figures, seconds: float) -> Figures:
+    cost = {name: rate * seconds for name, rate in rates.items()}
     cost["cpu_ms"] = sum(value for name, value in cost.items() if name.endswith("_ms"))
     return rounded(cost)
+
+
+def _medians(samples: list[Figures]) -> Figures:
+    return {name: median_low(sample[name] for sample in samples) for name in samples[0]}
 
 
 def _compare(result: Result, row: str, small: dict[str, Figures], large: dict[str, Figures]) -> None:

@@ -91,11 +91,12 @@ class Installation:
         self.application.ask("add_history", 1)
 
     def totals(self) -> Figures:
-        """Returns what has been consumed so far. CPU times are in milliseconds."""
+        """Returns what has been consumed so far, and the time by ``clock``. CPU times are in milliseconds."""
         return {
             "client_ms": _cpu_ms(tree(self.application.client.pid)),
             "workers_ms": _cpu_ms(self._worker_processes()),
             **self._tables.totals(),
+            "clock": time.monotonic(),
         }
 
     def footprint(self) -> Figures:
