@@ -176,6 +176,27 @@ def test_a_look_at_a_queue_reads_no_other_queue(meter):
     assert_constant(meter, look)
 
 
+@pytest.mark.slow
+def test_a_long_backlog_is_estimated_at_a_constant_cost(meter):
+    total = 0
+
+    def add(meter, count):
+        nonlocal total
+        total += count
+        with closing(connect(meter.url)) as broker:
+            for _ in range(count // 5000):
+                broker.publish("busy", events(5000), 0, 30)
+                broker.publish("busy", events(5000, **{URGENT: True}), 0, 30)
+                broker.add_dead("busy", events(5000))
+
+    def look(broker):
+        figures = broker.figures("busy")
+        assert figures.ready == pytest.approx(2 * total, rel=0.2)
+        assert figures.dead == pytest.approx(total, rel=0.2)
+
+    assert_constant(meter, look, add, few=20_000)
+
+
 def test_consuming_reads_no_backlog(meter):
     def consume(broker):
         with closing(Consumer(broker)) as consumer:

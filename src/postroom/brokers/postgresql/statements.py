@@ -13,16 +13,13 @@ the queue. ``_only`` prevents that.
 from typing import Final
 
 from postroom.base.wire.headers import NOT_BEFORE
-from postroom.brokers.tables.broker import Statements
+from postroom.brokers.tables.broker import EXACT, Statements
 
 from .by_id import with_id
 from .claims import late_events
 from .lanes import LINES, SUFFIXES, URGENT
 from .liveness import IS_DEAD
 from .schema import NOW
-
-EXACT: Final = 10_000
-"""Counts up to this number are exact, and larger ones are estimates."""
 
 _FEW: Final = f"LIMIT {EXACT}"
 _MESSAGE: Final = "id, body, headers, published"

@@ -56,7 +56,7 @@ class SQLiteBroker(TableBroker):
 
     A missing file is created, readable only by its owner. To share it between users, give their group access to the
     file and its folder. Beside it are SQLite's ``-wal`` and ``-shm`` and the folders ``-consumers`` and
-    ``-history``."""
+    ``-history``. Counts of ready events and dead letters above 10,000 are estimates."""
 
     statements = STATEMENTS
 

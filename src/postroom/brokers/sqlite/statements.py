@@ -6,7 +6,7 @@ early."""
 from typing import Final
 
 from postroom.base.wire.headers import NOT_BEFORE
-from postroom.brokers.tables.broker import Statements
+from postroom.brokers.tables.broker import EXACT, Statements
 
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY
 
@@ -44,6 +44,29 @@ def _count(state: int, more: str = "") -> str:
     return f"(SELECT count(*) FROM events WHERE state = {state} AND queue = wanted.id {more})"  # noqa: S608
 
 
+def _estimate(rows: str, numbers: str = "seq > 0") -> str:
+    """Returns SQL that counts the ``rows`` that meet the condition ``numbers``. They have the form ``TABLE WHERE …``,
+    and an index in the order of ``seq``. Large counts are estimated from the density of the numbers at the 100
+    ``places``. ``OFFSET 0`` keeps SQLite from repeating a subquery for each use of its column."""
+    start = "edge + width * place / 100"
+    stop = "edge + width * (place + 1) / 100"
+    return f"""(
+SELECT CASE WHEN edge IS NULL THEN (SELECT count(*) FROM {rows} AND {numbers}) ELSE {EXACT} + (
+    SELECT round(total((
+        SELECT CASE WHEN count(*) < 100 THEN count(*) ELSE 100.0 * ({stop} - ({start})) / (max(seq) - ({start})) END
+        FROM (SELECT seq FROM {rows} AND seq > {start} AND seq <= {stop} ORDER BY seq LIMIT 100))))
+    FROM places) END
+FROM (SELECT edge, (SELECT max(seq) FROM {rows} AND {numbers}) - edge AS width FROM (
+    SELECT (SELECT seq FROM {rows} AND {numbers} ORDER BY seq LIMIT 1 OFFSET {EXACT - 1}) AS edge LIMIT 1 OFFSET 0
+) LIMIT 1 OFFSET 0))"""  # noqa: S608
+
+
+def _count_waiting(state: int) -> str:
+    """Returns SQL that counts the ready or blocked events. The urgent ones have their own range of numbers."""
+    rows = f"events WHERE state = {state} AND queue = wanted.id"
+    return f"{_estimate(rows)} + {_estimate(rows, 'seq < 0')}"
+
+
 def _age_of_first(which: str, state: int = READY) -> str:
     """Returns SQL for the age of the first event in this state that matches the condition ``which``."""
     return f"""{_NOW} - (
@@ -55,20 +78,21 @@ STATEMENTS: Final = Statements(
     queues="SELECT name FROM queues ORDER BY name",
     figures=f"""
 WITH wanted AS (SELECT * FROM queues WHERE name IN (SELECT value FROM json_each(?1))),
+places AS (SELECT value AS place FROM json_each('{list(range(100))}')),
 held AS (
     SELECT queue, holder IN {_DEAD_SESSIONS} AS free, count(*) AS number, min(coalesce(due, published)) AS since
     FROM events WHERE state = {IN_HAND} GROUP BY 1, 2
 )
-SELECT name, 'ready', {_count(READY)}, {_age_of_first("seq > 0")} FROM wanted
+SELECT name, 'ready', {_count_waiting(READY)}, {_age_of_first("seq > 0")} FROM wanted
 UNION ALL SELECT name, 'ready', 0, {_age_of_first("seq < 0")} FROM wanted
-UNION ALL SELECT name, 'ready', {_count(BLOCKED)}, {_age_of_first("seq > 0", BLOCKED)} FROM wanted
+UNION ALL SELECT name, 'ready', {_count_waiting(BLOCKED)}, {_age_of_first("seq > 0", BLOCKED)} FROM wanted
 UNION ALL SELECT name, 'ready', {_count(DELAYED, f"AND due <= {_NOW}")}, {_NOW} - (
     SELECT min(due) FROM events WHERE state = {DELAYED} AND queue = wanted.id AND due <= {_NOW})
 FROM wanted
 UNION ALL SELECT name, 'delayed', {_count(DELAYED, f"AND due > {_NOW}")}, NULL FROM wanted
 UNION ALL SELECT name, CASE WHEN free THEN 'ready' ELSE 'in_hand' END, number, CASE WHEN free THEN {_NOW} - since END
 FROM wanted JOIN held ON queue = wanted.id
-UNION ALL SELECT name, 'dead', (SELECT count(*) FROM dead WHERE queue = wanted.id), NULL FROM wanted
+UNION ALL SELECT name, 'dead', {_estimate("dead WHERE queue = wanted.id")}, NULL FROM wanted
 UNION ALL SELECT name, 'consumers', count(*), NULL
 FROM wanted JOIN subscriptions ON queue = wanted.id WHERE hold NOT IN {_DEAD_SESSIONS} GROUP BY name
 UNION ALL SELECT name, 'paused', paused, NULL FROM wanted

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 REQUEUE_BATCH_SIZE = 50
 MOVE_BATCH_SIZE = 500
+EXACT = 10_000
+"""Counts up to this number are exact, and larger ones may be estimates."""
 
 Stored = tuple[int, Message]
 """A message with its row's number."""
