@@ -19,7 +19,7 @@ def test_a_file_of_the_oldest_version_keeps_order(path: Path, broker: SQLiteBrok
     broker.publish("q", messages(1), 0, 30)
     broker.close()
     old = connect(os.fspath(path), time.monotonic() + 5)
-    for made_later in ("TABLE results", "INDEX delayed_by_id"):
+    for made_later in ("TABLE results", "INDEX delayed_by_id", "INDEX events_by_id", "INDEX dead_by_id"):
         old.execute(f"DROP {made_later}")
     old.execute("DELETE FROM events WHERE seq = 0")
     old.execute("PRAGMA user_version = 5")
@@ -30,6 +30,7 @@ def test_a_file_of_the_oldest_version_keeps_order(path: Path, broker: SQLiteBrok
     consumer.subscribe("q", 10)
     _, first = consumer.next("q", 2)
     assert first.message.id == sent[0].id
+    assert broker.find("q", sent[1].id) is not None
     consumer.ack([first])
     assert ids(consumer.next("q", 1)) == ids(sent[1:])
 

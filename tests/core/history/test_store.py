@@ -1,6 +1,7 @@
 """The history in each kind of store: what is found, what is admitted as missing, and its bounds."""
 
 import os
+import sqlite3
 import time
 import uuid
 from contextlib import closing, suppress
@@ -229,6 +230,22 @@ def test_an_id_is_found_whatever_ids_share_its_segment(store):
         write(store, *map(attempt, group))
     for id in (id for group in groups for id in group):
         assert ids(store.find(id=id)) == ids(store.find(id=id, queues=["mails"])) == [id]
+
+
+@in_tables
+def test_segments_from_before_the_ranges_are_found(broker, store, request):
+    write(store, attempt("old"))
+    if broker.file is not None:
+        with closing(sqlite3.connect(store.where)) as file:
+            file.executescript(
+                "DROP TRIGGER add_range; DROP TRIGGER delete_range; DROP TABLE history_ranges; PRAGMA user_version=1"
+            )
+    else:
+        older = "DROP FUNCTION postroom.keep_ranges CASCADE; DROP TABLE postroom.history_ranges"
+        request.getfixturevalue("postgres_server").execute(older, broker.url.rpartition("/")[2])
+    assert ids(store.find(id="old")) == ["old"]
+    write(store, attempt("new"))
+    assert ids(store.find(id="old") + store.find(id="new")) == ["old", "new"]
 
 
 @pytest.mark.postgres
