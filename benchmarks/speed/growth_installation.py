@@ -7,6 +7,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from os.path import commonprefix
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -137,6 +138,23 @@ class Installation:
         for table in ("history_bodies", "history_keys"):
             self._copy(table, "", copies, {"segment": f"segment + {segment}"})
         self._copy("history", "", copies, {"id": f"id + {segment}", **changes})
+        self._set_id_ranges(HISTORY_SECONDS // copies)
+
+    def _set_id_ranges(self, seconds: float) -> None:
+        """Gives each copy the range of the ids that were made in its ``seconds``, as a worker would have done.
+        Release 0.5.0 has no such ranges."""
+        with self._tables.connect("history") as connection:
+            if ("history_ranges",) not in connection.execute(self._tables.list_tables).fetchall():
+                return
+            copies = connection.execute("SELECT segment, last FROM history_ranges WHERE low = ''").fetchall()
+            connection.execute("BEGIN")
+            for segment, last in copies:
+                low = _start_of_id(last - seconds)
+                high = _start_of_id(last)
+                prefix = commonprefix([low, high])  # noqa: RUF071 - these are no paths
+                bounds = f"prefix = '{prefix}', low = '{low}', high = '{high}'"
+                connection.execute(f"UPDATE history_ranges SET {bounds} WHERE segment = {segment}")
+            connection.execute("COMMIT")
 
     def _copy(self, table: str, sample: str, copies: int, changes: dict[str, str]) -> None:
         """Copies the rows that the clause ``sample`` selects. ``changes`` has expressions for some columns, in which
@@ -163,6 +181,7 @@ class SQLiteTables:
 
     python_path = f"{PRODUCT}:{Path(__file__).parents[1] / 'counting'}"
     merged_hour = "NULL"
+    list_tables = "SELECT name FROM sqlite_master"
 
     def __init__(self, here: Scene) -> None:
         self._here = here
@@ -201,6 +220,7 @@ class PostgreSQLTables:
 
     python_path = str(PRODUCT)
     merged_hour = "-1"
+    list_tables = "SELECT tablename FROM pg_tables"
 
     def __init__(self, server: Postgres, observer: Any) -> None:
         self.server = server
@@ -250,6 +270,12 @@ def installation(broker: str, size: Size) -> Iterator[Installation]:
         observer = stack.enter_context(closing(server.create("observer").connect()))
         here = stack.enter_context(scene(server.address("queues")))
         yield Installation(here, size, PostgreSQLTables(server, observer))
+
+
+def _start_of_id(moment: float) -> str:
+    """Returns the ten characters with which a ULID of this Unix time begins."""
+    milliseconds = int(1000 * moment)
+    return "".join("0123456789ABCDEFGHJKMNPQRSTVWXYZ"[milliseconds >> shift & 31] for shift in range(45, -1, -5))
 
 
 def _cpu_ms(processes: list[int]) -> float:
