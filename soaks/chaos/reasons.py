@@ -498,7 +498,7 @@ def _repeats_its_publish(round: Round, fault: Fault, event: Event) -> bool:
     if fault.harm not in (Harm.KILL, Harm.DISCONNECT, Harm.SILENCE) and not cut_short:
         return False
     relayed = event.runs[0].at if event.runs else fault.at
-    relays = {event.publish.node, *round.plan.relays}  # a publisher relays its own events
+    relays = {event.publish.node, *round.plan.relays, *round.plan.consumers}  # a publisher relays its own events
     return any(fault.at < _settled(round, node, relayed) for node in relays.intersection(fault.nodes))
 
 

@@ -118,11 +118,11 @@ class Night:
     def nobody_relays(self) -> Iterator[None]:
         application = ("--app", "soaks.apps.night")
         self.here.start("-m", "postroom", "relay", "--create-tables", *application).wait(PATIENCE)
-        with contextlib.closing(sqlite3.connect(self.here.folder / "night.db")) as connection:
-            write(connection, QUEUE, [Message(new_id(), b'{"do": "ok"}', {}, time.time())], 0)
-            connection.commit()
-        yield
-        self.here.start("-m", "postroom", "relay", *application)
+        with self.stopped():  # the consumer is the only relay
+            with contextlib.closing(sqlite3.connect(self.here.folder / "night.db")) as connection:
+                write(connection, QUEUE, [Message(new_id(), b'{"do": "ok"}', {}, time.time())], 0)
+                connection.commit()
+            yield
         self.checks.append("outbox")
 
     def faults(self, short: bool) -> list[Fault]:
@@ -136,7 +136,7 @@ class Night:
             return quick
         return [
             *quick,
-            Fault("no relay", ("outbox", "--warning", "2"), "above 2 s, and no relay runs", 10, self.nobody_relays()),
+            Fault("no relay", ("outbox", "--warning", "2"), "above 2 s, and no relay runs", 40, self.nobody_relays()),
             Fault("worker stuck", ("queues", "--stuck", "3"), "no progress for", 20, self.stuck()),
             Fault("broker down", ("consumers",), "cannot connect", 15, self.down()),
             *self.own_faults(),

@@ -38,6 +38,7 @@ PRELOADED = (
     *("postroom.cli.worker", "postroom.cli.consuming"),
     *("postroom.core.consumer.consumer", "postroom.core.executor.async_worker", "postroom.core.runtime.loop_threads"),
     *("postroom.extensions.job", "postroom.extensions.flow", "postroom.extensions.once"),
+    *("postroom.extensions.retention", "postroom.core.relay.leftovers"),
 )
 """Modules that are imported once for all machines."""
 

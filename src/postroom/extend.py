@@ -56,6 +56,7 @@ __all__ = [
     "CancelRequest",
     "Cancelling",
     "Cause",
+    "Chore",
     "ConsumeMiddleware",
     "Ending",
     "Erasure",
@@ -170,7 +171,7 @@ if TYPE_CHECKING:
     from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
     from postroom.core.runtime.ending import Cause, Ending, Interest
     from postroom.core.runtime.erasure import Erasure
-    from postroom.core.runtime.extension import CancelRequest, Extension, Handler, PlannedSchedule, QueuePolicy
+    from postroom.core.runtime.extension import CancelRequest, Chore, Extension, Handler, PlannedSchedule, QueuePolicy
     from postroom.core.runtime.extensions import Builtin
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
     from postroom.core.runtime.statements import StatementScope, StatementWatch
@@ -229,7 +230,14 @@ else:
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "Bridge", "Inbox", "Uncommitted"),
             ".core.runtime.erasure": ("Erasure",),
-            ".core.runtime.extension": ("CancelRequest", "Extension", "Handler", "PlannedSchedule", "QueuePolicy"),
+            ".core.runtime.extension": (
+                "CancelRequest",
+                "Chore",
+                "Extension",
+                "Handler",
+                "PlannedSchedule",
+                "QueuePolicy",
+            ),
             ".core.runtime.extensions": ("Builtin",),
             ".core.runtime.runtime": ("Runtime", "broker", "current", "new_broker", "settings"),
             ".core.runtime.statements": ("StatementScope", "StatementWatch"),

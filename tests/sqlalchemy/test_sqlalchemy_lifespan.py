@@ -1,5 +1,8 @@
 """An engine that a lifespan creates works, or the message says what to write instead."""
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 
 from testbed.waiting import PATIENCE
@@ -12,11 +15,12 @@ APP = "tests.apps.engine_in_lifespan"
 
 
 @pytest.mark.medium
-def test_once_works_and_the_relays_blind_spot_is_reported(stage: Stage) -> None:
+def test_once_works_and_the_worker_relays_its_outbox(stage: Stage) -> None:
     assert stage.fork("-m", "postroom", "publish", "points", '{"n": 7}', "--app", APP).wait(PATIENCE) == 0
     stage.consumer("--all", app=APP)
     stage.until(lambda: stage.ns() == [7])
-    stage.until(lambda: 'add outbox="shop.database:connect" to your call of configure()' in stage.log())
+    with closing(sqlite3.connect(stage.folder / "shop.db", timeout=PATIENCE)) as database:
+        stage.until(lambda: database.execute("SELECT name FROM postroom_relay").fetchall())
 
 
 @pytest.mark.medium

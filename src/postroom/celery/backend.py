@@ -12,6 +12,7 @@ from kombu.utils.encoding import ensure_bytes
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import uncommitted
+from postroom.extensions.results.cleanup import delete_expired
 from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
 from postroom.extensions.results.states import ResultState
 
@@ -53,7 +54,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         usual = self.expires and max(self.expires, DEFAULT_RETENTION)
         self.chord_retention: float | None = usual if given is None else self.prepare_expires(given)
         """Seconds for which a chord waits for its next task. By default it outlasts a backlog or a dead letter."""
-        self._has_stored = False
 
     def as_uri(self, include_password: bool = False) -> str:
         return "postroom://"
@@ -81,7 +81,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _write(self, key: bytes, value: str | bytes, state: ResultState, seconds: float | None) -> None:
         apply_settings()
         event, body, expires = rows.shortened(key), ensure_bytes(value), rows.expiry(seconds)
-        self._has_stored = True
         if not rows.insert(event, state=int(state), body=body, expires=expires):
             now = time.time()
             if not rows.change(_REPLACE, int(state), body, now, expires, CELERY_RESULTS, event, now):
@@ -92,15 +91,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         rows.forget(rows.shortened(key))
 
     def cleanup(self) -> None:
-        """Deletes the expired rows, at most once a minute."""
-        results(CELERY_RESULTS).clean()
-
-    def process_cleanup(self) -> None:
-        """Deletes expired results if anything was stored since the last call. Celery calls this after each task, so
-        no periodic task has to do it."""
-        if self._has_stored:
-            self._has_stored = False
-            self.cleanup()
+        """Deletes the expired rows now. Workers do that by themselves, so no periodic task has to call it."""
+        for _ in delete_expired(results(CELERY_RESULTS).table):
+            pass
 
     # Reading
 
@@ -181,7 +174,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
-            self._has_stored = True
             Chord(self, request.group).count(request, state, result)
 
 

@@ -14,8 +14,6 @@ from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
 
-from .connections import close_or_warn
-
 T = TypeVar("T")
 
 
@@ -80,23 +78,6 @@ class Inbox(SQLInbox):
             "only be: its worker caught a database error, or called set_rollback(True). Put what may fail "
             "into an atomic() of its own, and raise where nothing is to be written"
         )
-
-    def _outside_transaction(self, act: Callable[[Execute], int]) -> int:
-        database = connections[self._alias]
-        if database.in_atomic_block:  # a test's own transaction
-            return 0
-        was_connected = database.connection is not None
-        try:
-            done = act(partial(execute, database))
-        except Error:
-            close_or_warn(self._alias, database.close)
-            raise
-        # No worker runs now, so nobody else would close the connection.
-        if was_connected:
-            database.close_if_unusable_or_obsolete()
-        else:
-            close_or_warn(self._alias, database.close)
-        return done
 
 
 def execute(database: BaseDatabaseWrapper, statement: str, values: Sequence[Any], changes: bool) -> Any:

@@ -93,9 +93,6 @@ class Once(Extension):
         new = inbox.recording([id_for_job(its.queue.job, message.id)], bool)
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
-    def maintain(self, queue: str) -> None:
-        self._inboxes[queue].tidy()
-
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
         """Cancels an event and records it as done, so that the outcome is certain on every broker. With ``running``
         or ``connection``, for a command, or for a job without ``once``, it only calls ``proceed``."""

@@ -1,24 +1,35 @@
-"""The processors' part in ``postroom erase``, and in the endings of Django's tasks.
+"""The processors' part in ``postroom erase``, in housekeeping, and in the endings of Django's tasks.
 
 A process loads this extension at its first publish, perhaps without a Django project, so the ORM is imported late."""
 
+import time
 from collections import Counter
+from collections.abc import Generator, Iterator
+from functools import partial
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
-from django.apps import apps
+from django.apps import AppConfig, apps
 from django.utils.module_loading import module_has_submodule
 
 from postroom import Bury, Drop
 from postroom.django.toolkit import Value
 from postroom.errors import PostroomError
-from postroom.extend import Cause, Ending, Erasure, Extension, Interest
+from postroom.extend import Broker, Cause, Chore, Ending, Erasure, Extension, Interest
 
 _USER_FIELDS = (("user",), ("user_id",), ("user", "id"))
 
+CLEANUP_INTERVAL = 3600.0
+"""Seconds between two searches for a processor's expired rows, some of which read a whole table."""
+
 
 class AppTables(Extension):
-    """Erases a value from the tables of the installed processors, and keeps the results of tasks up to date."""
+    """Erases a value from the tables of the installed processors, deletes their expired rows, and keeps the results
+    of tasks up to date."""
+
+    def __init__(self) -> None:
+        self._cleanup_due: dict[str, float] = {}
 
     def interest(self, queue: str) -> Interest:
         is_task = queue.startswith("tasks.") and apps.ready and apps.is_installed("postroom.processors.tasks")
@@ -34,6 +45,30 @@ class AppTables(Extension):
         with erasure.place("The tables of Postroom's apps"):
             erasure.counts.update(_erase(erasure.value, erasure.delete))
 
+    def cleanups(self, broker: Broker) -> Iterator[tuple[str, Chore]]:
+        for app, keep in _keep_modules() if apps.ready else ():
+            if hasattr(keep, "expired") and time.monotonic() >= self._cleanup_due.get(app.name, 0.0):
+                yield f"deleting expired rows of {app.name}", partial(self._delete_expired, app, keep)
+
+    def _delete_expired(self, app: AppConfig, keep: ModuleType) -> Generator[None, None, None]:
+        from django.db import connections
+
+        from .rows import delete_rows
+
+        try:
+            for rows in keep.expired():
+                yield from delete_rows(rows)
+        finally:
+            connections.close_all()  # those of this thread, which runs no job
+        self._cleanup_due[app.name] = time.monotonic() + CLEANUP_INTERVAL
+
+
+def _keep_modules() -> Iterator[tuple[AppConfig, ModuleType]]:
+    """Yields each installed processor that stores data, with its module ``keep``."""
+    for app in apps.get_app_configs():
+        if app.name.startswith("postroom.processors.") and module_has_submodule(app.module, "keep"):
+            yield app, import_module(f"{app.name}.keep")
+
 
 def _erase(value: Value, delete: bool) -> Counter[str]:
     """Counts the rows of each installed processor that concern the value, and with ``delete`` deletes them.
@@ -47,10 +82,8 @@ def _erase(value: Value, delete: bool) -> Counter[str]:
 
     try:
         users = _users(value)
-        for app in apps.get_app_configs():
-            if not app.name.startswith("postroom.processors.") or not module_has_submodule(app.module, "keep"):
-                continue
-            keep, place = import_module(f"{app.name}.keep"), f"rows of {app.name}"
+        for app, keep in _keep_modules():
+            place = f"rows of {app.name}"
             if hasattr(keep, "erase"):
                 counts[place] += keep.erase(value, delete)
             forget = getattr(keep, "forget", None)

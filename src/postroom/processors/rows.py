@@ -1,13 +1,16 @@
-"""Locks rows that several workers update, and erases rows that contain a value."""
+"""Locks rows that several workers update, erases rows that contain a value, and deletes expired rows."""
 
-from collections.abc import Iterable
-from typing import TypeVar
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, TypeVar
 
-from django.db.models import BinaryField, Model
+from django.db import router
+from django.db.models import BinaryField, Model, QuerySet
 
 from postroom.django.toolkit import Value
 
 M = TypeVar("M", bound=Model)
+
+DELETE_BATCH_SIZE: Final = 250
 
 
 def lock(model: type[M], rows: Iterable[M]) -> list[M]:
@@ -33,3 +36,14 @@ def erase_rows(model: type[M], column: str, value: Value, delete: bool) -> int:
     for first in range(0, len(found) if delete else 0, 500):
         model._default_manager.filter(pk__in=found[first : first + 500]).delete()
     return len(found)
+
+
+def delete_rows(rows: QuerySet[Any]) -> Iterator[None]:
+    """Deletes the rows, and yields between two batches. If another process has deleted a batch first, it leaves the
+    rest to that one."""
+    rows = rows.using(router.db_for_write(rows.model)).order_by()
+    while keys := list(rows.values_list("pk", flat=True)[:DELETE_BATCH_SIZE]):
+        deleted, _ = rows.filter(pk__in=keys).delete()
+        if not deleted or len(keys) < DELETE_BATCH_SIZE:
+            return
+        yield

@@ -21,7 +21,7 @@ from .binding import Binding
 from .internals import in_greenlet
 from .sessions import candidates, joining, known_use, use_of
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
-from .statements import committed, connected, execute, make_tables, source_of
+from .statements import connected, execute, make_tables, source_of
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
@@ -148,11 +148,6 @@ class SQLAlchemyInbox(SQLInbox):
     def _rolled_back(self, why: str = "") -> Exception:
         why = why or "its worker caught a database error. Call session.rollback() after that, or raise"
         return PostroomError(f"the transaction of queue {self._named!r}, which writes once, is rolled back: {why}")
-
-    def _outside_transaction(self, act: Callable[[Execute], int]) -> int:
-        if current_transaction() is not None or current().test_relay is not None:
-            return 0
-        return committed(source_of(self._binding), lambda connection: act(partial(execute, connection)))
 
 
 def _blocking(session: Any) -> Session:

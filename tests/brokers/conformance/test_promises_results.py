@@ -7,10 +7,10 @@ import pytest
 
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.storage import ResultsTable
-from postroom.extensions.results import results
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import FlowState, ResultState, StepState
 from tests.brokers.conformance.site import Site
+from tests.cleaning import delete_expired_results
 
 ADD = "INSERT INTO results VALUES ('', %s, %s, %s, 2, '', %s, 0, NULL)"
 ALL = "SELECT item, body FROM results WHERE event = %s AND step = %s ORDER BY item"
@@ -52,7 +52,7 @@ def test_a_wrong_statement_fails_alone(broker: Broker, queue: str) -> None:
         assert sum(threads.map(add, range(100))) == 90
 
 
-def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str) -> None:
     its = Results(table(broker), queue)
     its.set_own("ended", FlowState.DONE, "", b"1", kept=-1)
     its.add("ended", "pay", 0, StepState.DONE, "", b"1")
@@ -60,8 +60,7 @@ def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str, monkey
     its.add("alive", "?paid", 1, StepState.DONE, "", b"1", kept=-1)
     its.add("never begun", "?paid", 1, StepState.DONE, "", b"1", kept=-1)
     its.add("never begun", "?paid", 2, StepState.DONE, "", b"1", kept=60)
-    monkeypatch.setattr(results, "_cleaned", {})
-    its.clean()
+    delete_expired_results(its.table)
     left = [(its.one(event) is not None, len(its.steps_of(event))) for event in ("ended", "alive", "never begun")]
     assert left == [(False, 0), (True, 1), (False, 1)]
 

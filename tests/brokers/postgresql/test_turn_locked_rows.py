@@ -15,6 +15,7 @@ from postroom.extensions.results import results
 from postroom.extensions.results.states import ResultState
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import PooledPostgreSQL, PostgreSQL, ids, message, messages, new_queue
+from tests.cleaning import delete_expired_results
 
 pytestmark = pytest.mark.postgres
 
@@ -182,7 +183,7 @@ def result(scene: Scene) -> Ended:
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
     eventually(lambda: scene.site.server.value(waiting, scene.site.database), "the change has met the lock")
     scene.pool.submit(stored.set_own, "other", ResultState.DONE, "", b"3").result(SOON)
-    scene.pool.submit(stored.clean).result(SOON)
+    scene.pool.submit(delete_expired_results, stored.table).result(SOON)
     return lambda: change.done() and scene.count("results WHERE body = '2'") == 1
 
 
@@ -222,7 +223,6 @@ ROWS: dict[str, Callable[[Scene], Ended]] = {
 def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.2)
     monkeypatch.setattr(session_thread, "RESUME_INTERVAL", 0.2)
-    monkeypatch.setattr(results, "_cleaned", {})
     pooled = getattr(request, "param", "") == "pooled"
     site = PooledPostgreSQL(request.getfixturevalue("bouncer")) if pooled else request.getfixturevalue("site")
     with ThreadPoolExecutor() as pool, psycopg.connect(site.server.address(site.database)) as other:

@@ -41,6 +41,7 @@ from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE
+from tests.cleaning import clean_up
 
 DAY = 86400
 
@@ -489,21 +490,27 @@ def test_a_machine_whose_clock_is_wrong_forgets_nothing(
         patch.setattr(time, "time", lambda: now + off)
         record(app, inbox, "B")
         record(app, inbox, "CD")
-        inbox.tidy()
+        clean_up()
     record(app, others, "E")
-    others.tidy()
+    clean_up()
     assert recorded(app) == list("ABCDE")
 
 
-def test_it_forgets_twice_what_it_records_and_not_each_time(app: Application) -> None:
-    old = ", ".join(f"('q', '{number}', {time.time() - 8 * DAY})" for number in range(5000))
+def test_housekeeping_deletes_old_ids_and_expired_results(app: Application) -> None:
+    record(app, inbox_of(), "A")
+    old = ", ".join(f"('q', '{number}', {time.time() - 8 * DAY})" for number in range(2500))
     app.sql(f"INSERT INTO postroom_inbox (queue, event_id, at) VALUES {old}")
-    inbox = inbox_of()
-
-    def left_after(count: int, prefix: str) -> int:
-        record(app, inbox, (f"{prefix}{number}" for number in range(count)))
-        inbox.tidy()
-        return sum(event[0].isdigit() for event in recorded(app))
-
-    left = [left_after(1, "A"), left_after(499, "B"), left_after(1, "C"), left_after(800, "D")]
-    assert left == [4000, 4000, 3000, 1400]
+    rows = [
+        ("ended", "", 1),
+        ("ended", "pay", "NULL"),
+        ("alone", "?paid", 1),
+        ("kept", "", 1e12),
+        ("kept", "?paid", 1),
+    ]
+    values = ", ".join(f"('q', '{event}', '{step}', 0, 1, '', '', 1, {expires})" for event, step, expires in rows)
+    app.sql(
+        f"INSERT INTO postroom_results (queue, event, step, item, state, source, body, at, expires) VALUES {values}"
+    )
+    clean_up()
+    assert recorded(app) == ["A"]
+    assert [event for (event,) in app.sql("SELECT event FROM postroom_results")] == ["kept", "kept"]

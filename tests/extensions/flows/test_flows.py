@@ -32,6 +32,7 @@ from postroom.extensions.results.states import FlowState
 from postroom.operate.events import dead
 from postroom.operate.events.cancel import cancel_waiting_event, purge_dead_letters, purge_queue
 from postroom.testing.room import Room
+from tests.cleaning import delete_expired_results
 
 done: list[str] = []
 failing: dict[str, int] = {}
@@ -301,10 +302,8 @@ def test_a_notification_is_remembered_as_long_as_its_flow(postroom: Room, monkey
         notify_flow("shop", event, "paid", 5)
     postroom.drain()
     now = time.time() + 380 * 86400
-    monkeypatch.setattr(
-        "postroom.extensions.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now)
-    )
-    results("shop").clean()
+    monkeypatch.setattr("postroom.extensions.results.cleanup.time", SimpleNamespace(time=lambda: now))
+    delete_expired_results(results("shop").table)
     assert results("shop").steps_of(early) == []
     notify_flow("shop", alive, "rated", 1)
     postroom.drain()

@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from postroom.base.databases.batches import Batches
 from postroom.base.system.threads import on_new_loop
 from postroom.base.wire.stream import Entry, PageCallback, StreamReader
 from postroom.brokers.segments import SegmentTables
@@ -56,3 +57,7 @@ class Storage(ABC):
     def history_tables(self) -> SegmentTables | None:
         """Returns the tables for the history of attempts. Without them, the history is kept in a stream."""
         return None
+
+    def clean_up(self) -> Batches:
+        """Frees the space that the broker does not free by itself. Raises BrokerError."""
+        yield from ()

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.databases.batches import Batches
 from postroom.base.wire.headers import key, urgent
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.states import CancelOutcome
@@ -23,7 +24,7 @@ from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import BrokerError, SettingsError
 
-from . import faults, liveness, streams, wake
+from . import cleanup, faults, liveness, streams, wake
 from .connection import Handle
 from .publish import Publisher
 from .results import results
@@ -117,6 +118,9 @@ class SQLiteBroker(TableBroker):
 
         self._rows("SELECT 1 FROM queues LIMIT 1")  # a file that cannot be read is no matter of writes
         return diagnose.hazards(self._handle)
+
+    def clean_up(self) -> Batches:
+        return cleanup.clean_up(self._handle)
 
     def close(self) -> None:
         super().close()

@@ -122,6 +122,19 @@ class Handle:
             finally:
                 self.end()
 
+    def run_alone(self, script: str) -> None:
+        """Runs statements that write but cannot be part of a transaction, while holding ``lock`` and the write lock.
+        Raises sqlite3.Error."""
+        deadline = time.monotonic() + self.timeout
+        with self.lock:
+            connection = self.connection(deadline)
+            assert self._locks is not None
+            try:
+                retry_while_locked(self._locks.write, deadline)
+                retry_while_locked(functools.partial(connection.executescript, script), deadline)
+            finally:
+                self.end()
+
     def begin(self, deadline: float) -> None:
         """Begins a write transaction on the open connection. Always call ``end`` afterwards. Waits for the write lock
         until ``deadline`` (by ``time.monotonic``), then raises sqlite3.Error."""

@@ -218,6 +218,7 @@ def _use_write_ahead_log(connection: sqlite3.Connection, path: str) -> None:
     ((mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
     if mode != "wal":
         _refuse_foreign(connection, path)
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # only an empty file accepts it
         ((mode,),) = connection.execute("PRAGMA journal_mode = WAL").fetchall()
     if mode != "wal":
         raise BrokerError(

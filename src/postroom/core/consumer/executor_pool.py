@@ -14,6 +14,7 @@ from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
+    CleanedUp,
     ConnectionCount,
     Declared,
     Done,
@@ -279,6 +280,8 @@ class ExecutorPool:
                 self._size.used_database(self._deliveries.queues[name])
             case ConnectionCount():
                 self._size.counted(message)
+            case CleanedUp():
+                self._executors.housekeeping.cleaned_up()
             case Declared():
                 self._declared(executor, message)
             case Starting(name):
@@ -339,6 +342,7 @@ class ExecutorPool:
         self._retiring = dict.fromkeys(self._retiring, True)
         self._end_replaced()
         self.starts.succeeded()
+        self._executors.housekeeping.start()
         if self.serving and not (was_able and all(queue.executors for queue in self.served)):
             self._subscribe()
 

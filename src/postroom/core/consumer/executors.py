@@ -25,10 +25,19 @@ from postroom.base.policy.blame import how_it_ended
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
 from postroom.base.url import without_login
 from postroom.brokers.questions import Cancelling
-from postroom.core.executor.protocol import Declared, LogFailure, Recall, Start, StartFailed
+from postroom.core.executor.protocol import (
+    CleanUp,
+    Declared,
+    ForwardLeftovers,
+    LogFailure,
+    Recall,
+    Start,
+    StartFailed,
+)
 from postroom.errors import DeclarationError
 
 from .executor_process import ExecutorProcess
+from .housekeeping_timer import HousekeepingTimer
 from .in_flight import InFlightEvent
 
 log = logging.getLogger("postroom")
@@ -83,6 +92,7 @@ class Executors:
         self.template = Template()
         """The template of the code that is being served."""
         self.is_shutting_down = False
+        self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
         self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
         self._first_declared: Declared | None = None
@@ -238,8 +248,16 @@ class Executors:
         executor = next((each for each in self.all if each.able), None)
         return "no executor is ready" if executor is None else await executor.drain_outboxes(queues)
 
+    def _request_housekeeping(self, request: CleanUp | ForwardLeftovers) -> None:
+        """Sends the request to the oldest executor that can serve it, which is the same one as long as that lives."""
+        for executor in self.all:
+            if executor.able and not executor.alone and executor.workload.has_same_broker:
+                executor.send(request)
+                return
+
     def close(self) -> None:
         """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
+        self.housekeeping.stop()
         for executor in self._processes:
             executor.kill()
         self._loop.remove_signal_handler(signal.SIGCHLD)

@@ -18,14 +18,16 @@ from postroom.base.system.child_processes import handle_signal
 from postroom.base.system.endpoint import serve
 from postroom.base.system.threads import in_background
 from postroom.core.executor.callers_loop import CallersLoop
-from postroom.core.executor.executor import announce_and_log, around_serving, drain_unused_outbox, load, start_up
-from postroom.core.executor.protocol import Start
+from postroom.core.executor.executor import announce_and_log, around_serving, load, start_up
+from postroom.core.executor.housekeeping import Housekeeping
+from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, Start
 from postroom.core.relay.until_empty import drain_outboxes
 from postroom.core.runtime.runtime import new_broker
 from postroom.core.runtime.worker_loop import current_loop
 
 from .choice import Choice, chosen
 from .health import Health
+from .housekeeping_timer import HousekeepingTimer
 from .inline import InlineConsumer
 from .log import Log
 from .metrics import MetricsWriter
@@ -74,7 +76,7 @@ def run(
     if health is not None:
         wait(serve(health, {"/healthz": Health().page}))
     wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
-    drain_unused_outbox()
+    housekeeping = _start_housekeeping(loop)
     schedules = Schedules(broker, consumer.deliveries.missed_ticks.is_blocked)
     metrics = MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
@@ -87,6 +89,7 @@ def run(
     announce_and_log("ready")
     with surrounding:
         consumer.run()
+        housekeeping.stop()
         problem = "" if emptying.cancel() else emptying.result()
         if problem:
             logging.getLogger("postroom").error("%s", problem)
@@ -98,6 +101,23 @@ def run(
     wait(log.finish())
     workers_loop.close()
     return 1 if problem else 0
+
+
+def _start_housekeeping(loop: asyncio.AbstractEventLoop) -> Housekeeping:
+    housekeeping = Housekeeping()
+
+    def cleaned_up() -> None:
+        loop.call_soon_threadsafe(timer.cleaned_up)
+
+    def serve_request(request: CleanUp | ForwardLeftovers) -> None:
+        if isinstance(request, CleanUp):
+            housekeeping.clean_up(cleaned_up)
+        else:
+            housekeeping.forward(request.relay)
+
+    timer = HousekeepingTimer(loop, serve_request)
+    loop.call_soon_threadsafe(timer.start)
+    return housekeeping
 
 
 async def _drain_outboxes(queues: list[str]) -> str:

@@ -221,7 +221,7 @@ class InlineConsumer:
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
         """Runs one event or batch, and appends the results to ``outcomes`` without settling them. Starts the worker
-        if necessary, and runs the extensions' housekeeping afterwards."""
+        if necessary, and calls the extensions' ``maintain`` afterwards."""
         report = self.reports.get(queue.name) or self.start(queue.name)
         items = []
         for place, event in enumerate(events, 1):

@@ -21,7 +21,6 @@ from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
-from postroom.brokers.connect import may_join_transactions
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.worker import BatchWorker, Worker
@@ -144,7 +143,6 @@ def _serve(started: list[Started], serve: Serve, channel: "Channel", log: worker
     log.running = workers.running
     handle_signal(SOFT_LIMIT, lambda *_: workers.interrupt_main_thread())
     workers.start()
-    drain_unused_outbox()
     database = current().database
     channel.send(Ready([] if database is None else database.connection_pools()))
     workers.run(channel.inbox)
@@ -210,16 +208,6 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
     if not request.template:
         own.send(declared)
     return own
-
-
-def drain_unused_outbox() -> None:
-    """Starts a thread that publishes leftover outbox rows, if the outbox's database may be the broker too. Such an
-    outbox has no relay."""
-    configured = settings()
-    if may_join_transactions(configured.broker) and (configured.outbox is not None or current().database is not None):
-        from postroom.core.relay.unused_outbox import publish_unused  # most executors do not need it
-
-        publish_unused()
 
 
 def _prepare_process(scoreboard_fd: int) -> None:
@@ -372,7 +360,7 @@ def _started(
         try:
             if not started:
                 stops.enter_context(around_serving(message.queues, message.index))
-            _start_lifespans(lifespans)
+            lifespans.start()
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
             channel.send(StartFailed(exception_text.of_start(error)))
             break
@@ -399,27 +387,6 @@ def _started(
         if not started:
             break
     return [], None
-
-
-def _start_lifespans(lifespans: Lifespans) -> None:
-    """Starts the lifespans, and warns if one of them names a database whose outbox no relay can find."""
-    was_relayed = not current().registry.lifespans or _needs_relay()
-    lifespans.start()
-    if not was_relayed and _needs_relay():
-        logging.getLogger("postroom").warning(
-            "a lifespan creates the application's engine, so `postroom relay` cannot find its outbox, where events "
-            "stay if a process is killed after its commit: create the engine and call bind() when the application "
-            'is imported, or add outbox="shop.database:connect" to your call of configure(), for a function that '
-            "opens a connection"
-        )
-
-
-def _needs_relay() -> bool:
-    if current().database is None and settings().outbox is None:
-        return False
-    from postroom.core.relay.sources import sources  # most executors do not need it
-
-    return any(source.used for source in sources())
 
 
 def _start(assignment: Assignment, threads: int | None) -> Started:

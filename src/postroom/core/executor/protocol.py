@@ -43,7 +43,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 23
+PROTOCOL = 24
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -363,6 +363,20 @@ class OutboxesDrained(Struct, tag=24, array_like=True):
     problem: str
 
 
+class ForwardLeftovers(Struct, tag=40, array_like=True):
+    """Down, to an executor that is ready: forward what waits in the outboxes, as the relay with this name."""
+
+    relay: str
+
+
+class CleanUp(Struct, tag=41, array_like=True):
+    """Down, to an executor that is ready: delete what has expired. It sends CleanedUp if it gets to the end."""
+
+
+class CleanedUp(Struct, tag=42, array_like=True):
+    """Up: a cleanup has ended."""
+
+
 READ_AT_ONCE = 1 << 16
 """Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
 
@@ -378,6 +392,8 @@ Down = (
     | Fork
     | Announce
     | DrainOutboxes
+    | ForwardLeftovers
+    | CleanUp
     | Interrupted
     | CountConnections
     | LogFailure
@@ -397,6 +413,7 @@ Up = (
     | Forked
     | Logged
     | OutboxesDrained
+    | CleanedUp
     | UsedDatabase
     | ConnectionCount
     | NeedsOwnProcess

@@ -17,10 +17,14 @@ from postroom.core.runtime.worker_loop import current_loop
 from . import thread_safety
 from .database_server import count_connections
 from .failure_log import FailureLog
+from .housekeeping import Housekeeping
 from .own_thread import OwnThread, exit_on_error
 from .protocol import (
+    CleanedUp,
+    CleanUp,
     CountConnections,
     DrainOutboxes,
+    ForwardLeftovers,
     GaveBack,
     GetStacks,
     Interrupted,
@@ -77,6 +81,7 @@ class Workers:
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
         self._send = send
         self._failure_log = FailureLog()
+        self._housekeeping = Housekeeping()
         self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
         self.running = self._pool.running
         """Returns the events that the synchronous workers are consuming."""
@@ -124,6 +129,7 @@ class Workers:
         for report in self._reports.values():
             report.flush()
         self._failure_log.finish()
+        self._housekeeping.stop()
 
     def interrupt_main_thread(self) -> None:
         """Raises TimeLimitReached or EventCancelled in the event on the main thread, if the consumer has asked for
@@ -229,6 +235,10 @@ class Workers:
             self._interrupt_other_threads()
         elif isinstance(message, LogFailure):
             self._failure_log.put(message)
+        elif isinstance(message, ForwardLeftovers):
+            self._housekeeping.forward(message.relay)
+        elif isinstance(message, CleanUp):
+            self._housekeeping.clean_up(lambda: self._send(CleanedUp()))
 
     def _send_stacks(self) -> None:
         self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
@@ -278,7 +288,7 @@ def _short(text: str) -> str:
 
 
 def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
-    """Calls the extensions' housekeeping functions once a second, for ever. It runs on a thread of its own, so that a
+    """Calls the queues' periodic functions once a second, for ever. It runs on a thread of its own, so that a
     slow database delays no event."""
     while True:
         time.sleep(1.0)

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from msgspec import Struct
 
-from postroom.base.databases.connections import ConnectionTarget, set_for_now
+from postroom.base.databases.connections import ConnectionTarget, row_count, set_for_now
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
 from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
@@ -344,14 +344,21 @@ class OutboxDatabase:
 
     def do(self, statement: str, values: Sequence[Any] = ()) -> Sequence[Any]:
         """Executes a statement, and returns its rows."""
+        rows: Sequence[Any] = self._execute(statement, values, _rows)
+        return rows
+
+    def execute(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        """Executes a statement whose placeholders are ``%s``. Returns the number of rows if it ``changes`` some, and
+        otherwise the rows."""
+        return self._execute(statement.replace("%s", self.dialect.mark), values, row_count if changes else _rows)
+
+    def _execute(self, statement: str, values: Sequence[Any], read: Callable[[Any], Any]) -> Any:
         try:
             cursor = self._connection.cursor()
             try:
                 # Without values, so that several statements may go together.
                 cursor.execute(*((statement, tuple(values)) if values else (statement,)))
-                fetched = cursor.fetchall() if cursor.description else ()
-                # The application may have chosen dicts for its rows.
-                return [tuple(each.values()) if isinstance(each, dict) else each for each in fetched]
+                return read(cursor)
             finally:
                 cursor.close()
         except self.dialect.error as error:
@@ -363,6 +370,12 @@ class OutboxDatabase:
                 ) from error
             what = str(error).strip().partition("\n")[0]
             raise OutboxError(f"{where}: {what}") from error
+
+
+def _rows(cursor: Any) -> Sequence[Any]:
+    fetched = cursor.fetchall() if cursor.description else ()
+    # The application may have chosen dicts for its rows.
+    return [tuple(columns.values()) if isinstance(columns, dict) else columns for columns in fetched]
 
 
 def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:

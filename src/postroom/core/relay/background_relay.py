@@ -30,7 +30,7 @@ STUCK_AFTER = 0.25
 MAX_THREADS = 2
 
 EXIT_TIMEOUT = 2.0
-"""Seconds that an exiting process waits for these threads. ``postroom relay`` publishes the rest."""
+"""Seconds that an exiting process waits for these threads. A worker or a relay publishes the rest."""
 
 FORK_TIMEOUT = 5.0
 """Seconds that a fork waits until these threads pause."""

@@ -45,10 +45,6 @@ class Inbox(Protocol):
         """Lets the commit of the caller's transaction record an id, if there is one that ``recording`` cannot join.
         Returns whether it did."""
 
-    def tidy(self) -> None:
-        """Deletes some expired records if a cleanup is due, which can take a moment. Does nothing in a
-        transaction."""
-
 
 class Bridge(Protocol):
     """Lets an inbox and a table of results, which have blocking methods, work on the running event loop."""

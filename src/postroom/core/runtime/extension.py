@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from postroom.base.databases.batches import Batches
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     from postroom.base.policy.verdict import FailedAttempt
 
     from .erasure import Erasure
+
+Chore = Callable[[], Batches]
+"""A piece of housekeeping."""
 
 Handler = Callable[[Attempt], Any]
 """Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""
@@ -205,7 +209,12 @@ class Extension:
         it may raise Retry, which then becomes the outcome."""
 
     def maintain(self, queue: str) -> None:
-        """Does periodic housekeeping for a queue. Called about once a second, on a thread that runs no worker."""
+        """Does periodic work for a queue. Called about once a second, on a thread that runs no worker."""
+
+    def cleanups(self, broker: Broker) -> Iterable[tuple[str, Chore]]:
+        """Returns the chores that delete this extension's expired data, each with a description for the log. One
+        executor of each consumer runs them about once a minute, on a thread that runs no worker."""
+        return ()
 
     # When an event ends without a result
 

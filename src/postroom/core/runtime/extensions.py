@@ -18,7 +18,7 @@ class Builtin(Struct, frozen=True):
     It applies to a worker whose declaration asks for ``name``, and to any event that has ``header``. With ``module``,
     it applies to everything once the application has imported that module. ``stores_state``: it may keep state for
     an event outside the queue, so it takes part in every cancellation and erasure, whatever the worker is. ``app`` is
-    a short name for ``module`` in the setting of that name.
+    a short name for ``module`` in the setting of that name. ``cleans``: every consumer runs its ``cleanups``.
     """
 
     name: str
@@ -27,6 +27,7 @@ class Builtin(Struct, frozen=True):
     module: str | None = None
     stores_state: bool = False
     app: str | None = None
+    cleans: bool = False
 
 
 class Extensions:
@@ -46,6 +47,8 @@ class Extensions:
         """The headers that trigger a built-in extension."""
         self.stateful = tuple(each.name for each in catalog if each.stores_state)
         """The names to select whenever an event is cancelled or erased."""
+        self.cleaning = tuple(builtin.name for builtin in catalog if builtin.cleans)
+        """The names to select for a cleanup."""
         self.installed = list(installed)
         self.integrations = integrations
         self.awaits_startup = False

@@ -48,7 +48,6 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
     result: Encoded | None = inbox.recording([f"{key.flow} {step}"], record) or find()
     if result is None:
         raise PostroomError(f"step {key.step!r} of flow {key.flow} has run, and its result is deleted already")
-    inbox.tidy()
     return result
 
 
@@ -132,13 +131,11 @@ def result_despite_failure(using: str | None, key: StepKey, unique: str) -> Enco
 
 @cache
 def inbox_of(database: ApplicationDatabase, queue: str, using: str | None) -> Inbox:
-    """Returns the inbox that all steps of a queue share, because it counts its records to schedule their cleanup."""
+    """Returns the inbox that all steps of a queue share, so that its warnings are not repeated."""
     return database.inbox(queue, using)
 
 
 def forget(queue: str, flow: str, using: str | None, prefix: str = "") -> None:
     """Deletes the rows of a flow's steps in the application's database, or those whose name has this prefix."""
     if (database := current().database) is not None:
-        stored = Results(database.results(using), queue)
-        stored.forget_steps(flow, prefix)
-        stored.clean()
+        Results(database.results(using), queue).forget_steps(flow, prefix)

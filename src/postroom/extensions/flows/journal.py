@@ -314,7 +314,6 @@ class Journal:
         returns = Returns(self._lease, None) if result is None else Returns(self._lease, result.body, result.problem)
         self._continue(returns, kept)
         self._conclude(self._stored)
-        self._results.clean()
 
     @property
     def _retention(self) -> float:

@@ -1,24 +1,17 @@
-"""Deletes old ids from the inbox, a few at a time. The processes that add ids do it."""
+"""Deletes old ids from the inbox."""
 
-import logging
-import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final
 
-from postroom.base.databases.dialect import NOW, Dialect
-from postroom.base.system.threads import new_lock
-
-log = logging.getLogger("postroom")
+from postroom.base.databases.batches import Batches, delete_in_batches
+from postroom.base.databases.dialect import NOW
 
 Execute = Callable[[str, Sequence[Any], bool], Any]
 """Runs a statement whose placeholders are ``%s``. Returns the number of changed rows if its last argument is true,
 and otherwise the rows."""
 
 KEPT: Final = 7 * 86400.0  # seconds that an id is kept
-AFTER_EVENTS: Final = 500
-AFTER_SECONDS: Final = 60.0
-AT_ONCE: Final = 1000
+BATCH_SIZE: Final = 1000
 
 # Locked rows are skipped, so that nobody waits for them.
 _DELETE: Final = {
@@ -32,53 +25,23 @@ _OLD: Final = "SELECT queue, event_id FROM postroom_inbox WHERE at < %s ORDER BY
 _KEY: Final = "SELECT CONVERT(%s USING ascii) AS queue, CONVERT(%s USING ascii) AS event_id"
 
 
-class Cleanup:
-    """The clean-up of one database. It deletes up to twice as many ids as were added since, so that a backlog shrinks
-    at any load."""
+def delete_old_ids(vendor: str, execute: Execute) -> Batches:
+    """Deletes the ids that have expired by the database's clock. Each statement must be committed by itself."""
+    ((now,),) = execute(f"SELECT {NOW[vendor]}", (), False)
+    before = float(now) - KEPT
 
-    def __init__(self, database: str, dialect: Dialect) -> None:
-        self.recorded = 0
-        """Ids added since the last cleanup. A race between threads may lose a count, which does not matter."""
-        self._database = database
-        self._dialect = dialect
-        self._due = 0.0
-        self._lock = new_lock()
-
-    def run_if_due(self, committing: Callable[[Callable[[Execute], int]], int]) -> None:
-        """Deletes some expired ids if a cleanup is due and not yet running. ``committing`` runs the deletion of one
-        batch in a transaction, and returns its count. Database errors are only logged, because they concern no
-        event."""
-        if not self.recorded or (self.recorded < AFTER_EVENTS and time.monotonic() < self._due):
-            return
-        if not self._lock.acquire(blocking=False):
-            return
-        try:
-            left = max(AT_ONCE, 2 * self.recorded)
-            self.recorded = 0
-            self._due = time.monotonic() + AFTER_SECONDS
-            while left > 0 and committing(partial(self._delete, min(left, AT_ONCE))) == AT_ONCE:
-                left -= AT_ONCE
-        except self._dialect.error as error:
-            log.warning(
-                "old ids cannot be deleted from postroom_inbox in %s, which grows until they can; it is "
-                "tried again in a minute: %s",
-                self._database,
-                error,
-            )
-        finally:
-            self._lock.release()
-
-    def _delete(self, most: int, execute: Execute) -> int:
-        vendor = self._dialect.vendor
+    def oldest() -> float | None:
         # This reads only the index. In the DELETE, PostgreSQL would read every row of a table that it has not
         # analysed yet.
-        ((oldest, now),) = execute(f"SELECT MIN(at), {NOW[vendor]} FROM postroom_inbox", (), False)  # noqa: S608
-        before = now - KEPT
-        if oldest is None or oldest >= before:
-            return 0
+        ((recorded,),) = execute("SELECT MIN(at) FROM postroom_inbox", (), False)
+        return None if recorded is None or recorded >= before else float(recorded)
+
+    def delete() -> int:
         if vendor == "mysql":
-            return _delete_by_key(execute, before, most)
-        return int(execute(_DELETE[vendor], (before, most), True))
+            return _delete_by_key(execute, before, BATCH_SIZE)
+        return int(execute(_DELETE[vendor], (before, BATCH_SIZE), True))
+
+    return delete_in_batches(oldest, delete)
 
 
 def _delete_by_key(execute: Execute, before: float, most: int) -> int:

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 from postroom.base.databases.dialect import NOW, Dialect, code_of
 from postroom.base.signals import Retry
 
-from .cleanup import Cleanup, Execute
+from .cleanup import Execute
 
 T = TypeVar("T")
 
@@ -75,7 +75,6 @@ class SQLInbox(ABC):
         self._queue = key(queue, _PLAIN_QUEUE)
         self._database = database
         self._dialect = dialect
-        self._cleanup = Cleanup(database, dialect)
         self._warned = -_WARNING_INTERVAL
 
     @abstractmethod
@@ -93,10 +92,6 @@ class SQLInbox(ABC):
     @abstractmethod
     def _rolled_back(self) -> Exception:
         """Returns the error for a worker that has returned although its transaction cannot be committed."""
-
-    @abstractmethod
-    def _outside_transaction(self, act: Callable[[Execute], int]) -> int:
-        """Calls ``act`` and commits what it does. If the caller is in a transaction, it only returns 0."""
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
         """Calls ``do`` with the indexes of the new ids, in a transaction that records them, and returns its result. A
@@ -132,9 +127,6 @@ class SQLInbox(ABC):
     def record_at_commit(self, event_id: str) -> bool:
         return False
 
-    def tidy(self) -> None:
-        self._cleanup.run_if_due(self._outside_transaction)
-
     def _record(self, execute: Execute, ids: Sequence[str], do: Callable[[list[int]], Any], optimistic: bool) -> Any:
         run = f"?{secrets.token_hex(8)}"  # unlike any key
         fresh = self._begin(execute, run, ids, optimistic)
@@ -146,7 +138,6 @@ class SQLInbox(ABC):
                 self._warn_if_long(time.monotonic() - locked)
         if not self._finish(execute, run):
             raise self._rolled_back()
-        self._cleanup.recorded += len(fresh)
         return done
 
     def _begin(self, execute: Execute, run: str, ids: Sequence[str], optimistic: bool) -> list[int]:

@@ -43,9 +43,6 @@ class Documents(Generic[T]):
     def delete(self, key: str) -> None:
         self._rows.forget(key)
 
-    def delete_expired(self) -> None:
-        self._rows.clean()
-
     def latest(self, limit: int, tag: str = "", before: float = math.inf) -> list[T]:
         """Returns the values that were stored last before a time, newest first."""
         rows = self._rows.table(_LATEST, (self._name, min(before, 1e18), tag, limit), False)

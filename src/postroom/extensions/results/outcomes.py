@@ -172,7 +172,6 @@ def _keep(assignment: Assignment, event: Message, returned: Any) -> None:
         log.error("%s %s is done, but %s", queue.name, event.id, source)
     stored = retrying_results(queue.name, event.epoch)
     stored.set_own(event.id, ResultState.DONE, source, value.body, assignment.options.keep_results or 0.0)
-    stored.clean()
 
 
 @lru_cache(1000)

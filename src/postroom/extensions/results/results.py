@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec import Struct, structs
 
-from postroom.base.databases.results_thread import UNLESS_LOCKED, ResultsThread
+from postroom.base.databases.results_thread import ResultsThread
 from postroom.errors import HOW_TO_GIVE, Unsupported
 from postroom.extend import Broker, ResultsTable, broker, current
 
@@ -18,7 +18,6 @@ DEFAULT_RETENTION: Final = 7 * 86400.0
 MAX_RETENTION: Final = 400 * 86400.0
 """Seconds after which an inactive flow is deleted. This exceeds the longest sleep, which is a year."""
 
-CLEANUP_INTERVAL: Final = 60.0
 MAX_IDS_PER_STATEMENT: Final = 500
 
 OUTPUT: Final = "!|"
@@ -103,18 +102,6 @@ DELETE FROM results WHERE queue = %s AND event IN (
         AND state IN ({FlowState.DEAD:d}, {ResultState.BURIED:d})
     ) AS its)
 """  # noqa: S608
-_CLEAN: Final = f"""
-DELETE FROM results WHERE (queue, event) IN (
-    SELECT queue, event FROM (SELECT queue, event FROM results WHERE step = '' AND expires < %s) AS its)
-{UNLESS_LOCKED}"""  # noqa: S608
-# Deletes expired rows that have no flow, such as notifications for a flow that never started.
-_CLEAN_STEPS: Final = f"""
-DELETE FROM results WHERE expires < %s AND (queue, event) IN (
-    SELECT queue, event FROM (
-        SELECT queue, event FROM results its WHERE expires < %s AND NOT EXISTS (
-            SELECT 1 FROM results own WHERE own.queue = its.queue AND own.event = its.event AND own.step = '')
-    ) AS alone)
-{UNLESS_LOCKED}"""  # noqa: S608
 
 
 class Row(Struct, frozen=True):
@@ -142,10 +129,6 @@ class Items(Struct, frozen=True):
     number: int
     first: int
     latest: float
-
-
-_cleaned: dict[type, float] = {}
-"""When this process last deleted expired rows, in monotonic seconds, by the type of the table."""
 
 
 class Results:
@@ -335,14 +318,6 @@ class Results:
         for state in states:
             self._change(_FORGET_FLOWS, self._queue, self._queue, state)
         return found.get(self._queue, {}).get(FlowState.WAITING, 0)
-
-    def clean(self) -> None:
-        """Deletes the expired rows of all queues, at most once a minute."""
-        now, kind = time.monotonic(), type(self.table)
-        if now - _cleaned.get(kind, float("-inf")) > CLEANUP_INTERVAL:
-            _cleaned[kind] = now
-            self._change(_CLEAN, time.time())
-            self._change(_CLEAN_STEPS, time.time(), time.time())
 
     def _rows(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         return list(self.table(statement, _plain(values), False))

@@ -8,7 +8,6 @@ import logging
 import socket
 import time
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct, structs
@@ -21,7 +20,6 @@ from postroom.base.wire.stream import STREAM_RETENTION, STREAM_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.storage import ResultsTable
 from postroom.brokers.typed_stream import Record, Stream
-from postroom.errors import BrokerError
 from postroom.extensions.results.documents import Documents
 from postroom.extensions.results.results import MAX_RETENTION
 
@@ -127,8 +125,6 @@ def _store(broker: Broker, entry: AuditEntry) -> None:
     elif entry.action == "resume":
         _pauses(broker.results).delete(entry.queue)
     _entries(broker.results).set(entry.id, entry, tag=entry.queue)
-    with suppress(BrokerError):  # the entry is stored, and the next one cleans again
-        _entries(broker.results).delete_expired()
 
 
 def _entries(table: ResultsTable) -> Documents[AuditEntry]:

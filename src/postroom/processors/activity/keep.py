@@ -1,10 +1,12 @@
 """Data retention for activity: deletes old rows, and erases a user's data."""
 
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from django.conf import settings
 from django.db import transaction
+from django.db.models import QuerySet
 
 from postroom.processors.users import id_of
 
@@ -30,11 +32,17 @@ def retention_cutoff() -> float:
     return time.time() - 86400 * float(getattr(settings, "ACTIVITY_KEPT", 400))
 
 
-def delete_old() -> None:
-    """Deletes activity that is older than ``ACTIVITY_KEPT`` days. The worker calls it each hour."""
+def expired() -> Iterator[QuerySet[Any]]:
+    """Yields the activity that is older than ``ACTIVITY_KEPT`` days."""
     oldest = retention_cutoff()
-    UserActivity.objects.filter(last_visit__lt=oldest).delete()
-    UserActivityInterval.objects.filter(end__lt=oldest).delete()
-    ActiveUser.objects.filter(start__lt=date_of(oldest)).delete()
-    PageDay.objects.filter(day__lt=date_of(oldest)).delete()
-    Person.objects.filter(last_seen__lt=oldest, forgotten__lt=oldest).delete()
+    yield UserActivity.objects.filter(last_visit__lt=oldest)
+    yield UserActivityInterval.objects.filter(end__lt=oldest)
+    yield ActiveUser.objects.filter(start__lt=date_of(oldest))
+    yield PageDay.objects.filter(day__lt=date_of(oldest))
+    yield Person.objects.filter(last_seen__lt=oldest, forgotten__lt=oldest)
+
+
+def delete_old() -> None:
+    """Deletes activity that is older than ``ACTIVITY_KEPT`` days. Workers do that each hour."""
+    for rows in expired():
+        rows.delete()

@@ -7,10 +7,9 @@ from typing import Any
 from django.db import connections, models, router
 
 from postroom import BatchWorker, assign_queue
-from postroom.processors.hourly import hourly
 from postroom.processors.rows import lock
 
-from .keep import delete_old, retention_cutoff
+from .keep import retention_cutoff
 from .models import ActiveUser, PageDay, Period, Person, UserActivity, UserActivityInterval
 from .periods import date_of, start_of
 from .queues import Views, user_activity
@@ -26,11 +25,7 @@ class ActivityWorker(BatchWorker[list[Views]]):
     """Stores page views. With ``once=True``, each batch is a transaction, and an event that is delivered twice is
     counted once."""
 
-    def start(self) -> None:
-        self._delete_old = hourly(delete_old)
-
     def consume_batch(self, events: list[list[Views]]) -> None:
-        self._delete_old()
         oldest = retention_cutoff()
         views = [each for views in events for each in views if each.last >= oldest]
         _record_users([each for each in views if each.user])

@@ -1,9 +1,11 @@
 """Deletes expired large mails, and what is stored about a person."""
 
+from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
 from django.conf import settings
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from postroom.django.toolkit import Value
@@ -33,7 +35,7 @@ def erase(value: Value, delete: bool) -> int:
     )
 
 
-def delete_old() -> None:
-    """Deletes large mails that are older than ``EMAIL_QUEUE_KEEP``. The workers call it each hour."""
+def expired() -> Iterator[QuerySet[Any]]:
+    """Yields the large mails that are older than ``EMAIL_QUEUE_KEEP``."""
     keep = timedelta(seconds=getattr(settings, "EMAIL_QUEUE_KEEP", DEFAULT_RETENTION))
-    StoredMail.objects.filter(created__lt=timezone.now() - keep).delete()
+    yield StoredMail.objects.filter(created__lt=timezone.now() - keep)

@@ -21,11 +21,9 @@ from django.db import DatabaseError
 from django.dispatch import Signal
 
 from postroom import Bury, Drop, Worker, assign_queue, current_event
-from postroom.processors.hourly import hourly
 
 from .attributes import unpack
 from .backend import publish
-from .keep import delete_old
 from .models import StoredMail
 from .queues import Mail, bulk_emails, emails
 from .sending import create_backend, is_plain_smtp
@@ -45,7 +43,6 @@ class MailWorker(Worker[Mail]):
 
     def start(self) -> None:
         self._backends = {"": _new_backend("")}
-        self._delete_old = hourly(delete_old)
 
     def stop(self) -> None:
         for backend in self._backends.values():
@@ -56,7 +53,6 @@ class MailWorker(Worker[Mail]):
 
         A mail that is malformed, or that the server refuses permanently (5xx), is buried. Other errors are
         retried."""
-        self._delete_old()
         mail = event if event.stored is None else _load_stored_mail(event.stored)
         _throttle()
         recipients = mail.only or [*mail.to, *mail.cc, *mail.bcc]

@@ -1,9 +1,11 @@
 """Data retention for errors: deletes old rows, and erases a user's data."""
 
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from django.conf import settings
+from django.db.models import QuerySet
 
 from postroom.django.toolkit import Value
 from postroom.processors.rows import erase_rows
@@ -39,10 +41,9 @@ def erase(value: Value, delete: bool) -> int:
     return len(kinds) + erase_rows(ErrorSample, "report", value, delete)
 
 
-def delete_old() -> None:
-    """Deletes errors that have not occurred for ``ERRORS_KEPT`` days (90), and reports and source maps that are
-    older. The worker calls it each hour."""
+def expired() -> Iterator[QuerySet[Any]]:
+    """Yields the errors that have not occurred for ``ERRORS_KEPT`` days (90), and older reports and source maps."""
     oldest = time.time() - 86400 * float(getattr(settings, "ERRORS_KEPT", 90))
-    ErrorSample.objects.filter(at__lt=oldest).delete()
-    ErrorKind.objects.filter(last_seen__lt=oldest).delete()
-    SourceMap.objects.filter(stored__lt=oldest).delete()
+    yield ErrorSample.objects.filter(at__lt=oldest)
+    yield ErrorKind.objects.filter(last_seen__lt=oldest)
+    yield SourceMap.objects.filter(stored__lt=oldest)

@@ -8,10 +8,8 @@ from django.db.models import F
 from django.db.models.lookups import GreaterThan
 
 from postroom import BatchWorker, assign_queue, current_event, queue_json_publish
-from postroom.processors.hourly import hourly
 from postroom.processors.rows import lock
 
-from .keep import delete_old
 from .kinds import innermost, kind_of_report
 from .models import ErrorKind, ErrorSample
 from .notifications import schedule_mail, send_mails
@@ -50,11 +48,7 @@ class ErrorWorker(BatchWorker[Occurred]):
     """Stores errors and schedules their notifications. With ``once=True``, each batch is a transaction, and an event
     that is delivered twice is counted once."""
 
-    def start(self) -> None:
-        self._delete_old = hourly(delete_old)
-
     def consume_batch(self, events: list[Occurred]) -> None:
-        self._delete_old()
         by_kind = _group_by_kind(events)
         _evict_kinds(by_kind)
         kinds = lock(ErrorKind, [_new_kind(kind, same[0]) for kind, same in by_kind.items()])

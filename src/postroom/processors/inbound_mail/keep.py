@@ -1,9 +1,11 @@
 """Deletes expired bounces, and those of a person."""
 
+from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Any
 
 from django.conf import settings
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from postroom.django.toolkit import Value
@@ -23,9 +25,9 @@ def erase(value: Value, delete: bool) -> int:
     return erase_rows(Bounced, "address", Value(value.plain), delete)
 
 
-def delete_old() -> None:
-    """Deletes bounces that are older than ``INBOUND_MAIL_BOUNCES_KEPT`` days. The worker calls it for each mail."""
-    Bounced.objects.filter(at__lte=retention_cutoff()).delete()
+def expired() -> Iterator[QuerySet[Any]]:
+    """Yields the bounces that are older than ``INBOUND_MAIL_BOUNCES_KEPT`` days."""
+    yield Bounced.objects.filter(at__lte=retention_cutoff())
 
 
 def retention_cutoff() -> datetime:

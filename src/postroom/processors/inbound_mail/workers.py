@@ -18,7 +18,6 @@ from postroom.processors.users import email_of
 
 from . import addresses
 from .bounces import record_bounce
-from .keep import delete_old
 from .mail import ReceivedMail, read_mail, sender_address
 from .mime import parse
 from .queues import MAX_BYTES, Arrived, inbound_mails
@@ -80,7 +79,6 @@ def _count_reply(recipient: str) -> int:
 def receive(event: Parsed) -> None:
     """Calls the function that INBOUND_MAIL names for the target's model, with the object and the mail. Drops the mail
     if the object no longer exists."""
-    delete_old()
     target, mail = event.target, event.mail
     model = apps.get_model(target.model)
     row = model._default_manager.filter(pk=target.key).first()

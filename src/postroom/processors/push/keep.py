@@ -1,9 +1,11 @@
 """Deletes expired devices and withdrawals, and a user's push data."""
 
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from django.conf import settings
+from django.db.models import QuerySet
 
 from postroom.processors.users import id_of
 
@@ -22,13 +24,11 @@ def forget(user: Any) -> None:
         model._default_manager.filter(user=id_of(user)).delete()
 
 
-def delete_old() -> None:
-    """Deletes devices that have not registered for PUSH_KEEP_DEVICES seconds, and outdated records. The worker calls
-    it each hour."""
+def expired() -> Iterator[QuerySet[Any]]:
+    """Yields the devices that have not registered for PUSH_KEEP_DEVICES seconds, and outdated records."""
     now = time.time()
-    Device.objects.filter(
-        registered__lt=now - float(getattr(settings, "PUSH_KEEP_DEVICES", DEFAULT_DEVICE_RETENTION))
-    ).delete()
-    Withdrawn.objects.filter(at__lt=now - NOTIFICATION_TTL).delete()
-    Login.objects.exclude(digest__in=Device.objects.values("digest")).delete()
-    InFlight.objects.filter(expires__lt=now).delete()
+    retention = float(getattr(settings, "PUSH_KEEP_DEVICES", DEFAULT_DEVICE_RETENTION))
+    yield Device.objects.filter(registered__lt=now - retention)
+    yield Withdrawn.objects.filter(at__lt=now - NOTIFICATION_TTL)
+    yield Login.objects.exclude(digest__in=Device.objects.values("digest"))
+    yield InFlight.objects.filter(expires__lt=now)

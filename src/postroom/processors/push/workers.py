@@ -18,12 +18,11 @@ from postroom import (
     current_events,
     queue_json_publish_many,
 )
-from postroom.processors.hourly import hourly
 
 from .answers import Gone
 from .breaker import MAX_PROBE_INTERVAL
 from .devices import deliverable_devices
-from .keep import NOTIFICATION_TTL, delete_old
+from .keep import NOTIFICATION_TTL
 from .models import Device, Kind, Withdrawn
 from .ordering import BADGE, BATCH_TIMEOUT, in_order, supersede
 from .queues import DevicePush, Push, device_pushes, pushes
@@ -62,7 +61,6 @@ class PushWorker(BatchWorker[DevicePush]):
         self._loop = asyncio.Runner()
         self._services: Services | None = None
         self._outcomes: dict[str, Exception | None] = {}
-        self._delete_old = hourly(delete_old)
 
     def stop(self) -> None:
         if self._services is not None:
@@ -76,7 +74,6 @@ class PushWorker(BatchWorker[DevicePush]):
         outcomes are remembered."""
         metas = current_events()
         if not all(meta.id in self._outcomes for meta in metas):
-            self._delete_old()
             self._send(metas, events)
         errors = [error for meta in metas if (error := self._outcomes[meta.id]) is not None]
         if errors:

@@ -1,7 +1,10 @@
 """Data retention for slow queries: deletes old rows, and erases a user's data."""
 
 import time
+from collections.abc import Iterator
 from typing import Any
+
+from django.db.models import QuerySet
 
 from postroom.processors.users import id_of
 
@@ -16,10 +19,9 @@ def forget(user: Any) -> None:
     SlowQuery.objects.filter(user=id_of(user)).update(user="")
 
 
-def delete_old() -> None:
-    """Deletes queries that have not been slow for 30 days, and the oldest if there are more than 10,000. The worker
-    calls it each hour."""
-    SlowQuery.objects.filter(last_seen__lt=time.time() - RETENTION_SECONDS).delete()
+def expired() -> Iterator[QuerySet[Any]]:
+    """Yields the queries that have not been slow for 30 days, and the oldest if there are more than 10,000."""
+    yield SlowQuery.objects.filter(last_seen__lt=time.time() - RETENTION_SECONDS)
     newest = SlowQuery.objects.order_by("-last_seen").values_list("last_seen", flat=True)
     if too_old := newest[MAX_KINDS : MAX_KINDS + 1]:
-        SlowQuery.objects.filter(last_seen__lte=too_old[0]).delete()
+        yield SlowQuery.objects.filter(last_seen__lte=too_old[0])

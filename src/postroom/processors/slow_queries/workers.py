@@ -5,11 +5,9 @@ import re
 from collections import defaultdict
 
 from postroom import BatchWorker, assign_queue
-from postroom.processors.hourly import hourly
 from postroom.processors.rows import lock
 
 from .durations import bucket_of
-from .keep import delete_old
 from .models import SlowQuery
 from .queues import Slow, slow_queries
 
@@ -19,11 +17,7 @@ class SlowQueryWorker(BatchWorker[list[Slow]]):
     """Stores slow queries. With ``once=True``, each batch is a transaction, and an event that is delivered twice is
     counted once."""
 
-    def start(self) -> None:
-        self._delete_old = hourly(delete_old)
-
     def consume_batch(self, events: list[list[Slow]]) -> None:
-        self._delete_old()
         by_kind: defaultdict[str, list[Slow]] = defaultdict(list)
         for event in events:
             for slow in event:

@@ -180,8 +180,3 @@ def to_task_error(error: BaseException) -> TaskError:
     kind = type(error)
     text = "".join(format_exception(error))[-MAX_TRACEBACK_LENGTH:]
     return TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
-
-
-def delete_old() -> None:
-    """Deletes the results that have expired."""
-    StoredResult._default_manager.filter(expires_at__lt=timezone.now()).delete()

@@ -21,7 +21,6 @@ from postroom import (
     assign_queue,
     current_event,
 )
-from postroom.processors.hourly import hourly
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
 from .calls import TaskCall
@@ -30,7 +29,6 @@ from .options import WORKER_OPTIONS, TaskRetryRules, running_task
 from .queues import TaskQueue, task_queues
 from .results import (
     check_arguments,
-    delete_old,
     import_task,
     load,
     new_result,
@@ -44,17 +42,12 @@ from .results import (
 log = logging.getLogger(__name__)
 
 
-_delete_old = hourly(delete_old)
-
-
 def run_task(event: TaskCall) -> None:
     """Runs a task and stores its result. The task's exception is re-raised, so that the event is retried. The status
     is READY between attempts, and FAILED after the last one."""
     _check_runnable(event)
     meta = current_event()
     task_queue = task_queues[meta.queue]
-    if task_queue.backend.keep > 0:
-        _delete_old()
     result = _start_attempt(event, meta, task_queue)
     running_task.set(result.task)
     task_started.send_robust(type(task_queue.backend), task_result=result)

@@ -17,7 +17,6 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
-from postroom.extensions.flows import exactly_once
 from postroom.extensions.flows.messages import Notification
 from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
@@ -25,6 +24,7 @@ from postroom.operate.events import flows
 from postroom.operate.events.flow_details import inspect_flow
 from postroom.testing import faults
 from postroom.testing.room import Room
+from tests.cleaning import clean_up
 
 Entry = import_module("ledger.models").Entry
 Deposit = import_module("ledger.queues").Deposit
@@ -88,23 +88,10 @@ def test_what_a_cancelled_flow_has_done_once_is_forgotten(
     postroom.drain()
     assert cancel_event("bookings", event)
     now = time.time() + 401 * 86400
-    monkeypatch.setattr(
-        "postroom.extensions.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now)
-    )
-    queue_json_publish("orders", [Deposit(2)])
-    postroom.drain()
+    monkeypatch.setattr("postroom.extensions.results.cleanup.time", SimpleNamespace(time=lambda: now))
+    assert left_over() > 0
+    clean_up()
     assert left_over() == 0
-
-
-def test_the_inbox_forgets_although_only_flows_use_it(postroom: Room) -> None:
-    exactly_once.inbox_of.cache_clear()  # it looks once a minute
-    with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("INSERT INTO postroom_inbox (queue, event_id, at) VALUES ('orders', 'long ago', 1)")
-    queue_json_publish("orders", [Deposit(1)])
-    postroom.drain()
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT count(*) FROM postroom_inbox WHERE event_id = 'long ago'")
-        assert cursor.fetchone() == (0,)
 
 
 def test_a_notification_is_part_of_the_transaction(postroom: Room) -> None:

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from types import FrameType
 from typing import Any
@@ -14,7 +15,6 @@ from typing import Any
 import pytest
 from django.conf import settings
 from django.db import DatabaseError, connection, connections, transaction
-from django.db.utils import IntegrityError
 from pytest_django import DjangoAssertNumQueries
 
 from postroom import (
@@ -23,6 +23,7 @@ from postroom import (
     event_status,
     queue_json_publish,
 )
+from postroom.base.databases.dialect import NOW
 from postroom.base.signals import TimeLimitReached
 from postroom.core.executor.consume import consume_one
 from postroom.core.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
@@ -32,10 +33,14 @@ from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.django.connections import FreshConnections
-from postroom.django.inbox import Inbox
+from postroom.django.inbox import Inbox, execute
 from postroom.errors import DeclarationError, PostroomError
+from postroom.extensions.inbox.cleanup import delete_old_ids
+from postroom.extensions.results.results import Results
+from postroom.extensions.results.states import ResultState
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
+from tests.cleaning import clean_up
 
 Entry = import_module("ledger.models").Entry
 end_transaction = import_module("ledger.workers").end_transaction
@@ -277,15 +282,14 @@ def record_long_ago(count: int, days: float) -> None:
 
 
 @pytest.mark.medium
-def test_it_forgets_in_small_steps(postroom: Room) -> None:
+def test_housekeeping_forgets_old_ids_and_no_event_does(postroom: Room) -> None:
     record_long_ago(2500, 7.1)
     record_long_ago(10, 6.9)
-    left = []
-    for number in range(4):
-        publish("deposits", number, f"A{number}")
-        postroom.drain()
-        left.append(len(recorded()))
-    assert left == [1511, 512, 13, 14]
+    publish("deposits", 1, "A")
+    postroom.drain()
+    assert len(recorded()) == 2511
+    clean_up()
+    assert len(recorded()) == 11
 
 
 def test_nothing_is_read_through_where_nothing_is_old() -> None:
@@ -300,7 +304,7 @@ def test_nothing_is_read_through_where_nothing_is_old() -> None:
 
     def read_through(prefix: str) -> int:
         inbox.recording([f"{prefix}{number}" for number in range(500)], len)
-        inbox.tidy()
+        list(delete_old_ids("postgresql", partial(execute, connection)))
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_stat_force_next_flush()")
             cursor.execute("SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'postroom_inbox'")
@@ -310,52 +314,19 @@ def test_nothing_is_read_through_where_nothing_is_old() -> None:
     assert read_through("B") == before
 
 
-def test_it_forgets_nothing_in_a_tests_own_transaction() -> None:
-    with transaction.atomic():
-        record_long_ago(5, 8)
-        inbox = Inbox("q", None)
-        inbox.recording(["A"], len)
-        inbox.tidy()
-        assert len(recorded()) == 6
-
-
-def test_what_it_cannot_forget_harms_no_event(
-    postroom: Room, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_a_store_that_cannot_be_cleaned_is_logged_and_the_next_one_is_cleaned(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(execute: Callable[..., object], sql: str, *rest: object) -> object:
-        if sql.startswith("DELETE ") and not sql.endswith("event_id = %s"):  # nor the mark of a run
-            raise IntegrityError("no permission")
-        return execute(sql, *rest)
-
     record_long_ago(1, 8)
-    publish("deposits", 1, "A")
-    with connection.execute_wrapper(refuse):
-        assert postroom.drain() == Drained(done=1)
-    assert "old ids cannot be deleted from postroom_inbox in database 'default'" in caplog.text
-    assert entries() == [1]
-
-
-def test_it_outlives_its_connection(caplog: pytest.LogCaptureFixture) -> None:
-    record_long_ago(5, 8)
-    inbox = Inbox("q", None)
-
-    def record_and_tidy(count: int) -> None:
-        in_thread(lambda: record(count)).join(60)
-        inbox.tidy()
-
-    def record(count: int) -> None:
-        inbox.recording([f"{count}-A-{number}" for number in range(count)], len)
-
-    def tidy() -> None:
-        connection.ensure_connection()
-        connection.close_at = None  # it is kept for ever
-        connection.connection.close()
-        record_and_tidy(1)
-        assert "old ids cannot be deleted" in caplog.text
-        record_and_tidy(500)
-
-    in_thread(tidy).join(60)
-    assert len(recorded()) == 501
+    results = Results(runtime.current().database.results(None), "q")
+    results.set_own("expired", ResultState.DONE, "", b"1", kept=-1)
+    with monkeypatch.context() as patch:
+        patch.setitem(NOW, connection.vendor, "no_such_function()")
+        clean_up()
+    assert "housekeeping (deleting old ids in database 'default') has failed" in caplog.text
+    assert results.one("expired") is None
+    clean_up()
+    assert recorded() == []
 
 
 def locking(statement: str) -> AbstractContextManager[None]:

@@ -23,6 +23,7 @@ from postroom.extensions.results import results as results_module
 from soaks.simulator import system
 from soaks.simulator.kernel import Process, Waiters, current, exit_process
 from soaks.simulator.machine import simulate
+from tests.cleaning import delete_expired_results
 
 from .application import FLOWS, JOBS, declare
 from .delivering import Network, Offer, WatchedConsumer, WatchedSession
@@ -95,7 +96,6 @@ def _play_one(machine, program, history):
     machine.kernel.chance.seed(history.seed)
     random.seed(history.seed)
     waits._stored.clear()
-    results_module._cleaned.clear()
     world = World(machine, program, history)
     try:
         with world.connected():
@@ -277,10 +277,10 @@ class World:
             self.tasks.remove(task)
 
     def advance(self, seconds):
-        """Moves the clock, and deletes what has expired, as the end of any other flow would."""
+        """Moves the clock, and deletes what has expired, as a worker's housekeeping would."""
         self.collect_results()
         self.kernel.now += max(0.0, seconds)  # Every other process is stopped.
-        results_module.results(self.root.queue).clean()
+        delete_expired_results(results_module.results(self.root.queue).table)
 
     def tolerable(self, seconds, offers):
         """Limits a delay to two hours if it concerns the event that starts the flow. Its id is deduplicated only for

@@ -37,7 +37,7 @@ from postroom.processors import publisher
 from postroom.processors.errors import collect, notifications, rate_limit
 from postroom.processors.errors.collect import publish_errors
 from postroom.processors.errors.envelope import MAX_BYTES, MAX_SKIPPED_BYTES
-from postroom.processors.errors.keep import delete_old, forget
+from postroom.processors.errors.keep import expired, forget
 from postroom.processors.errors.kinds import kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorMail, ErrorSample
 from postroom.processors.errors.queues import Frame, Occurred, Raised, Report, errors
@@ -48,6 +48,7 @@ from postroom.processors.errors.source_maps import MAX_SCRIPTS, with_sources
 from postroom.processors.errors.transport import QueueTransport
 from postroom.testing import faults
 from testbed.waiting import PATIENCE
+from tests.cleaning import delete_expired_rows
 
 KEY = "the-key"
 URL = "/errors/api/1/envelope/"
@@ -847,7 +848,7 @@ def test_what_is_old_is_deleted(keep: Keep, settings: Any) -> None:
     collect.collect(event("new"))
     keep()
     settings.ERRORS_KEPT = 30
-    delete_old()
+    delete_expired_rows(expired)
     assert ErrorKind.objects.count() == 1
 
 

@@ -34,6 +34,7 @@ from postroom.processors.push import breaker, client, devices
 from postroom.processors.push.answers import Later
 from postroom.processors.push.browsers import encrypt
 from postroom.processors.push.devices import register_apns, register_browser, register_fcm
+from postroom.processors.push.keep import expired
 from postroom.processors.push.models import Device, InFlight, Login, SwitchedOff, Withdrawn
 from postroom.processors.push.notifications import Notification, push, withdraw
 from postroom.processors.push.ordering import in_order
@@ -41,6 +42,7 @@ from postroom.processors.push.queues import DevicePush, device_pushes
 from postroom.processors.push.services import Services
 from postroom.testing import faults
 from testbed.push_services import APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply, Request
+from tests.cleaning import delete_expired_rows
 
 IPHONE, TEST_IPHONE = "a1" * 32, "b2" * 32
 ANDROID, OLD_ANDROID = "dR3kJ9fT0kqXw1Yl5mN2aB", "dR3kJ9fT0kqX:APA91bH"
@@ -611,8 +613,7 @@ def test_a_notification_that_waits_is_for_its_user_only(
 def test_old_devices_are_deleted(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
     settings.PUSH_KEEP_DEVICES = 3600
     Device.objects.filter(address=IPHONE).update(registered=time.time() - 3700)
-    push(ada, Notification("Hello"))
-    postroom.drain()
+    delete_expired_rows(expired)
     assert not Device.objects.filter(address=IPHONE).exists()
     assert Device.objects.count() == 4
 

@@ -20,9 +20,10 @@ from postroom import Queue, assign_queue, queue_json_publish
 from postroom.processors.slow_queries import collect, measure
 from postroom.processors.slow_queries.collect import publish_queries
 from postroom.processors.slow_queries.durations import bucket_of, percentile
-from postroom.processors.slow_queries.keep import delete_old, forget
+from postroom.processors.slow_queries.keep import expired, forget
 from postroom.processors.slow_queries.models import SlowQuery
 from postroom.processors.slow_queries.shape import shape_of
+from tests.cleaning import delete_expired_rows
 
 SLEEP = 0.03
 reports = Queue("reports", int)
@@ -312,5 +313,5 @@ def test_percentiles() -> None:
 def test_old_queries_are_deleted() -> None:
     SlowQuery.objects.create(kind="old", last_seen=time.time() - 31 * 86400)
     SlowQuery.objects.create(kind="new", last_seen=time.time())
-    delete_old()
+    delete_expired_rows(expired)
     assert [query.kind for query in SlowQuery.objects.all()] == ["new"]

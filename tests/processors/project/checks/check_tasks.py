@@ -17,7 +17,6 @@ from postroom import Drop, NeedsNewerCode, RetryRule, cancel_event, queue_json_p
 from postroom.base.wire.headers import TIMEOUT
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
-from postroom.processors.hourly import hourly
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
     InvalidTask,
@@ -29,7 +28,7 @@ from postroom.processors.tasks.api import (
     task_started,
 )
 from postroom.processors.tasks.models import StoredResult
-from postroom.processors.tasks.results import delete_old
+from tests.cleaning import clean_up
 
 READY, RUNNING, FAILED, SUCCESSFUL = (
     TaskResultStatus.READY,
@@ -249,7 +248,7 @@ def test_no_results_if_none_are_wanted(postroom: Any, told: list[tuple[str, str]
         result.refresh()
 
 
-def test_old_results_are_deleted(postroom: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_results_are_deleted(postroom: Any, transactional_db: None) -> None:
     old, delayed = tasks.add.enqueue(1), tasks.add.using(run_after=timezone.now() + timedelta(days=30)).enqueue(2)
     assert StoredResult._default_manager.get(pk=delayed.id).expires_at > timezone.now() + timedelta(days=36)
     StoredResult._default_manager.filter(pk=old.id).update(expires_at=timezone.now())
@@ -257,8 +256,10 @@ def test_old_results_are_deleted(postroom: Any, monkeypatch: pytest.MonkeyPatch)
     assert tasks.add.get_result(old.id).return_value == 1
     StoredResult._default_manager.filter(pk=old.id).update(expires_at=timezone.now())
     tasks.add.enqueue(3)
-    monkeypatch.setattr("postroom.processors.tasks.workers._delete_old", hourly(delete_old))  # an hour later
     postroom.drain()
+    assert StoredResult._default_manager.filter(pk=old.id).exists()
+    clean_up()
+    assert StoredResult._default_manager.filter(pk=delayed.id).exists()
     assert not StoredResult._default_manager.filter(pk=old.id).exists()
 
 

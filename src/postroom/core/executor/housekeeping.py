@@ -1,0 +1,141 @@
+"""Does the housekeeping that the consumer asks for: forwards the outboxes' leftovers, and deletes what has expired.
+
+Each chore is a generator that does one small batch in each step. It runs on a thread and on connections of its own,
+which exist only while it has work. So an event never waits for more than one batch.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from postroom.base.system import process_hooks
+from postroom.base.system.windows import register_at_fork
+from postroom.core.runtime.extension import Chore, Extension
+from postroom.core.runtime.runtime import current, new_broker, settings
+from postroom.errors import PostroomError
+
+if TYPE_CHECKING:
+    from postroom.core.relay.drain import Attempts
+
+log = logging.getLogger("postroom")
+
+# A cleanup rests as long as its last batch took, within these bounds. That leaves the database to the application.
+MIN_REST: Final = 0.01  # longer than the pauses of a process that waits for SQLite's write lock
+MAX_REST: Final = 5.0
+
+PAUSE_TIMEOUT: Final = 2.0
+"""Seconds that an exit or a fork waits for the current batches."""
+
+
+class _Paused(BaseException):
+    """Ends a cleanup before it is complete."""
+
+
+class Housekeeping:
+    """The housekeeping of one process. Its methods return at once, and ignore a request that is still being served.
+    A pause ends the chores after their current batch, and the consumer's next request continues them."""
+
+    def __init__(self) -> None:
+        self._threads: dict[str, threading.Thread] = {}
+        self._paused = threading.Event()
+        self._has_stopped = False
+        self._failing: set[str] = set()
+        self._attempts: Attempts | None = None
+        # No thread may be using SQLite when a job forks: see ``BackgroundRelay.pause``.
+        process_hooks.stopping_before_fork.append(self._pause)
+        register_at_fork(after_in_parent=self._resume, after_in_child=self._threads.clear)
+
+    def forward(self, relay: str) -> None:
+        """Forwards the leftovers of each outbox, as the relay ``relay``. A database that hangs delays no other."""
+        if current().database is not None or settings().outbox is not None:
+            self._start("outboxes", partial(self._forward, relay))
+
+    def clean_up(self, done: Callable[[], None]) -> None:
+        """Deletes what has expired, and then calls ``done`` on another thread, unless a pause comes first."""
+        self._start("cleanup", partial(self._clean_up, done))
+
+    def stop(self) -> None:
+        """Waits for the current batches, because an exit in the middle of one would forward its events twice."""
+        self._has_stopped = True
+        self._pause()
+
+    def _pause(self) -> None:
+        self._paused.set()
+        deadline = time.monotonic() + PAUSE_TIMEOUT
+        while time.monotonic() < deadline and (running := self._running()):
+            running[0].join(deadline - time.monotonic())
+
+    def _resume(self) -> None:
+        if not self._has_stopped:
+            self._paused.clear()
+
+    def _running(self) -> list[threading.Thread]:
+        threads = list(self._threads.values())
+        return [thread for thread in threads if thread.is_alive() and thread is not threading.current_thread()]
+
+    def _start(self, name: str, work: Callable[[], None]) -> None:
+        if self._paused.is_set() or (name in self._threads and self._threads[name].is_alive()):
+            return
+        thread = threading.Thread(target=self._try, args=(name, work), name=f"postroom-{name}", daemon=True)
+        self._threads[name] = thread
+        try:
+            thread.start()
+        except RuntimeError as error:  # the process may have no more threads
+            log.warning("housekeeping (%s) cannot start, and is tried again later: %s", name, error)
+
+    def _try(self, name: str, work: Callable[[], None]) -> None:
+        """Calls ``work``. Only the first of its consecutive failures is logged."""
+        try:
+            work()
+        except Exception as error:  # the application's code runs when it connects
+            if name not in self._failing:
+                trace = None if isinstance(error, PostroomError) else error
+                text = "housekeeping (%s) has failed, which affects no job, and is tried again later: %s"
+                log.warning(text, name, error, exc_info=trace)
+            self._failing.add(name)
+        else:
+            self._failing.discard(name)
+
+    def _forward(self, relay: str) -> None:
+        from postroom.core.relay.drain import Attempts  # most executors do not need these
+        from postroom.core.relay.leftovers import forward_leftovers
+        from postroom.core.relay.sources import sources
+
+        self._attempts = self._attempts or Attempts()
+        for source in sources():
+            chore = partial(forward_leftovers, source, relay, self._attempts)
+            self._start(f"outbox {source.name}", partial(self._run_without_rests, chore))
+
+    def _run_without_rests(self, chore: Chore) -> None:
+        with closing(chore()) as batches:
+            for _ in batches:
+                if self._paused.is_set():
+                    return
+
+    def _clean_up(self, done: Callable[[], None]) -> None:
+        with suppress(_Paused):
+            self._try("finding what has expired", self._clean_all_stores)
+            done()
+
+    def _clean_all_stores(self) -> None:
+        configured = settings()
+        extensions = current().extensions
+        with closing(new_broker(configured.broker, configured.secrets)) as broker:
+            for extension in extensions.select(Extension.cleanups, extensions.cleaning):
+                for name, chore in extension.cleanups(broker):
+                    self._try(name, partial(self._run_with_rests, chore))
+            # This comes last, because it returns the space that the others have freed.
+            self._try("cleaning the broker", partial(self._run_with_rests, broker.clean_up))
+
+    def _run_with_rests(self, chore: Chore) -> None:
+        with closing(chore()) as batches:
+            began = time.monotonic()
+            for _ in batches:
+                rest = min(max(MIN_REST, time.monotonic() - began), MAX_REST)
+                if self._paused.wait(rest):
+                    raise _Paused
+                began = time.monotonic()
