@@ -1,6 +1,6 @@
 """Sends jobs from the outbox to the broker, if the process that committed them could not send them.
 
-It runs until SIGTERM.
+Workers do this too, so you need it only to forward jobs while no worker runs. It runs until SIGTERM.
 """
 
 import logging

@@ -302,7 +302,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
         yield Warning(
             f"{waiting:,} {'event waits' if waiting == 1 else 'events wait'} in the outbox of {alias!r}, the oldest "
             f"for {outbox.age():,.0f} s, and no relay runs.",
-            hint="Run `manage.py postroom relay` under your supervisor: it publishes what ended processes have left.",
+            hint="Run `manage.py postroom worker`: it forwards what ended processes have left.",
             id="postroom.W003",
         )
 

@@ -67,7 +67,7 @@ def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
     result = sees(shop)
     assert result.status == 1
     assert "nothing waits, but no relay runs" in result.out
-    assert "[no-relay]; next: postroom relay" in result.out
+    assert "[no-relay]; next: postroom worker" in result.out
 
     shop.commit(shop.invites, [45, 3])
     shop.commit(shop.idle, [2])
@@ -75,7 +75,7 @@ def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
     assert result.status == 2
     told = rf"{shop.invites}: 2 events in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
     assert re.search(told, result.out)
-    assert "and no relay runs [no-relay]; next: postroom relay" in result.out
+    assert "and no relay runs [no-relay]; next: postroom worker" in result.out
     assert f"'{shop.invites} depth'=2 '{shop.invites} lag'=" in result.out
     assert re.search(rf"'{shop.idle} depth'=1 '{shop.idle} lag'=[.\d]+s;30;120", result.out)
     assert sees(shop, shop.idle).status == 1
@@ -160,7 +160,7 @@ def test_the_doctor_looks_at_it(shop: Shop) -> None:
     assert ill.status == 1
     told = r"problem  outbox shop:connect: 2 jobs waiting, the oldest for \d\d s; no relay runs"
     assert re.search(told, ill.out)
-    assert "to fix it: postroom relay" in ill.out
+    assert "to fix it: postroom worker" in ill.out
     relay = shop.start("relay")
     try:
         fine = "ok       outbox shop:connect: it is empty; 1 relay running\n"
@@ -219,6 +219,8 @@ def test_the_files_for_production_have_a_relay(shop: Shop) -> None:
     systemd = shop.ok("deploy", "systemd")
     assert "Wants=postroom-shop-relay.service\n" in systemd
     assert re.search(r"\nExecStart=.* -m postroom relay --app=shop\nUser=", systemd)
+    with_worker = shop.ok("deploy", "supervisor", "--worker")
+    assert "relay" not in with_worker
     assert " --cron /var/lib/postroom-shop/outbox " in shop.ok("deploy", "cron")
     assert "check_command               postroom-shop-outbox\n" in shop.ok("deploy", "nagios")
     shop.environment["POSTROOM_OUTBOX"] = "shop:connect"

@@ -33,7 +33,7 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
     if grace is None:
         grace = max(default_grace(is_worker), application.needed_grace)
     consumer = [*(["worker"] if is_worker else ["process_queue", "--all"]), "--each", "--app", app]
-    programs = _programs(app, application, [*consumer, "--grace", f"{grace:g}", *pool], as_json)
+    programs = _programs(app, application, is_worker, [*consumer, "--grace", f"{grace:g}", *pool], as_json)
     output = Output([program.name for program in programs], as_json)
     if application.has_jobs and not is_worker and not pool:
         output.line(WORKERS, WORKER_ADVICE.encode())
@@ -48,12 +48,15 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
         watching.cancel()
 
 
-def _programs(app: str, application: Application, consumer: list[str], as_json: bool) -> list[Program]:
+def _programs(
+    app: str, application: Application, is_worker: bool, consumer: list[str], as_json: bool
+) -> list[Program]:
     json = ["--json"] if as_json else []
     programs = []
     if application.workers:
         programs.append(Program(WORKERS, python("-m", "postroom", *consumer, *json), reloads=True))
-    if application.outbox:  # the relay needs only the settings, so it is not reloaded
+    # A worker forwards the outbox itself. The relay needs only the settings, so it is not reloaded.
+    if application.outbox and not (is_worker and application.workers):
         programs.append(Program(RELAY, python("-m", "postroom", "relay", "--app", app, *json)))
     if application.live:  # nor is the live server
         programs.append(Program(LIVE, python("-m", "postroom", "live", "--app", app, *json)))

@@ -124,7 +124,7 @@ class Pods:
         plan = self._plan
         exporter = plan.verb("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}")
         found = [self._deployment("metrics", exporter, METRICS_PORT), self._service("metrics", METRICS_PORT)]
-        if plan.outbox:
+        if plan.has_relay:
             found.append(self._deployment("relay", plan.verb("relay")))
         if plan.live:
             live = plan.verb("live", f"--listen={ALL_INTERFACES}:{LIVE_PORT}")

@@ -85,6 +85,11 @@ class Plan(Programs):
     def stop_timeout(self) -> int:
         return math.ceil(self.grace) + STOP_MARGIN
 
+    @property
+    def has_relay(self) -> bool:
+        """Whether the relay is a service of its own. ``postroom worker`` is deployed without it."""
+        return self.outbox and not self.is_worker
+
     def verb(self, *words: str) -> list[str]:
         """Returns the command line that runs ``postroom`` with these words."""
         return [*self.command, *([] if self.app else ["postroom"]), *words, *self.app]
@@ -101,7 +106,7 @@ class Plan(Programs):
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""
         services = {
-            "relay": ("the relay, from the outbox to the queues", self.verb("relay") if self.outbox else []),
+            "relay": ("the relay, from the outbox to the queues", self.verb("relay") if self.has_relay else []),
             "live": ("live events for browsers", self.verb("live") if self.live else []),
             "mail": ("receives mails from the mail server", self.mail_server),
         }

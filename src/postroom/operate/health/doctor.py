@@ -161,7 +161,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
     if outbox.relays is None:
         return level(about, what, "postroom worker: workers empty it; if one runs, its log says why not")
     if outbox.relays == 0:
-        start = "postroom relay, under your supervisor (postroom deploy prints it); postroom run has one"
+        start = "postroom worker, which includes a relay; if one runs, its log says why it cannot reach the outbox"
         return level(about, f"{what}; no relay runs, so the jobs of a killed process stay there", start)
     if severity is not Level.OK:
         late = f"{what}, although {counted(outbox.relays, 'relay')} run"

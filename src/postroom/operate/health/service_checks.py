@@ -107,7 +107,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
             what += f", above {bound:,.0f} s"
         command = "postroom doctor"
         if outbox.relays == 0:
-            what, command = f"{what}, and no relay runs", "postroom relay"
+            what, command = f"{what}, and no relay runs", "postroom worker"
         yield Problem(
             judged.level, judged.state, backlog.queue, what, command if judged.level else "", count=backlog.depth
         )
@@ -115,7 +115,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
         judged = checks.outbox(None, outbox.relays, late)
         if judged.level:
             what = "nothing waits, but no relay runs that would publish the events of a killed process"
-            yield Problem(judged.level, judged.state, about, what, "postroom relay")
+            yield Problem(judged.level, judged.state, about, what, "postroom worker")
         else:
             yield Problem(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
 
