@@ -35,7 +35,7 @@ def test_a_worker_alone_runs_the_job_of_a_killed_publisher_and_deletes_expired_r
     worker = stage.fork("-m", "postroom", "worker", "--app", APP)
     stage.until(lambda: stage.ns() == [7] and results.one("expired") is None and count(stage, "postroom_relay") == 1)
     assert stage.stop(worker) == 0
-    assert count(stage, "postroom_outbox") == 0
+    assert count(stage, "postroom_outbox") == count(stage, "postroom_relay") == 0
     assert "housekeeping" not in stage.log()
 
 

@@ -98,14 +98,16 @@ def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
         notify_flow("orders", "paid", "paid", 20, connection=connection)
     for event, timeout in (("paid", 0), ("unpaid", 0.2)):
         queue_json_publish("orders", timeout, event_id=event)
-    stage.consumer("--queue", "orders", app=APP)
 
     def timers_were_postponed():
         flows = list_flows("orders", "waiting")
         return len(flows) == 2 and all(each.age > 1 for each in flows)
 
-    stage.until(timers_were_postponed)
-    stage.fork("-m", "postroom", "relay", "--app", APP)
+    with closing(sources()[0].open()) as outbox:
+        (queue,) = outbox.queues()
+        with outbox.locked(queue, True, PATIENCE):  # as a publisher that hangs does, so that the worker skips it
+            stage.consumer("--queue", "orders", app=APP)
+            stage.until(timers_were_postponed)
     assert [result(stage, "orders", event) for event in ("paid", "unpaid")] == [20, "too late"]
 
 

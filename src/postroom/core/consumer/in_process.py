@@ -89,7 +89,7 @@ def run(
     announce_and_log("ready")
     with surrounding:
         consumer.run()
-        housekeeping.stop()
+        housekeeping.stop(is_shutdown=True)
         problem = "" if emptying.cancel() else emptying.result()
         if problem:
             logging.getLogger("postroom").error("%s", problem)

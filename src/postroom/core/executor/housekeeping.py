@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from postroom.base.system import process_hooks
+from postroom.base.system.threads import in_background
 from postroom.base.system.windows import register_at_fork
 from postroom.core.runtime.extension import Chore, Extension
 from postroom.core.runtime.runtime import current, new_broker, settings
@@ -43,6 +44,7 @@ class Housekeeping:
         self._threads: dict[str, threading.Thread] = {}
         self._paused = threading.Event()
         self._has_stopped = False
+        self._relay = ""
         self._failing: set[str] = set()
         self._attempts: Attempts | None = None
         # No thread may be using SQLite when a job forks: see ``BackgroundRelay.pause``.
@@ -52,16 +54,21 @@ class Housekeeping:
     def forward(self, relay: str) -> None:
         """Forwards the leftovers of each outbox, as the relay ``relay``. A database that hangs delays no other."""
         if current().database is not None or settings().outbox is not None:
-            self._start("outboxes", partial(self._forward, relay))
+            self._relay = relay
+            self._start("outboxes", self._forward)
 
     def clean_up(self, done: Callable[[], None]) -> None:
         """Deletes what has expired, and then calls ``done`` on another thread, unless a pause comes first."""
         self._start("cleanup", partial(self._clean_up, done))
 
-    def stop(self) -> None:
-        """Waits for the current batches, because an exit in the middle of one would forward its events twice."""
+    def stop(self, is_shutdown: bool) -> None:
+        """Waits for the current batches, because an exit in the middle of one would forward its events twice. If the
+        consumer shuts down too, it no longer counts as a relay."""
         self._has_stopped = True
         self._pause()
+        if is_shutdown and self._relay:
+            with suppress(Exception):  # the heartbeat soon counts as dead anyway
+                in_background(self._leave).result(PAUSE_TIMEOUT)
 
     def _pause(self) -> None:
         self._paused.set()
@@ -100,15 +107,23 @@ class Housekeeping:
         else:
             self._failing.discard(name)
 
-    def _forward(self, relay: str) -> None:
+    def _forward(self) -> None:
         from postroom.core.relay.drain import Attempts  # most executors do not need these
         from postroom.core.relay.leftovers import forward_leftovers
         from postroom.core.relay.sources import sources
 
         self._attempts = self._attempts or Attempts()
         for source in sources():
-            chore = partial(forward_leftovers, source, relay, self._attempts)
+            chore = partial(forward_leftovers, source, self._relay, self._attempts)
             self._start(f"outbox {source.name}", partial(self._run_without_rests, chore))
+
+    def _leave(self) -> None:
+        from postroom.core.relay.leftovers import leave
+        from postroom.core.relay.sources import sources
+
+        for source in sources():
+            if source.used:
+                leave(source, self._relay)
 
     def _run_without_rests(self, chore: Chore) -> None:
         with closing(chore()) as batches:

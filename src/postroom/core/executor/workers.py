@@ -82,6 +82,7 @@ class Workers:
         self._send = send
         self._failure_log = FailureLog()
         self._housekeeping = Housekeeping()
+        self._is_shutdown = False  # the consumer stops too
         self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
         self.running = self._pool.running
         """Returns the events that the synchronous workers are consuming."""
@@ -129,7 +130,7 @@ class Workers:
         for report in self._reports.values():
             report.flush()
         self._failure_log.finish()
-        self._housekeeping.stop()
+        self._housekeeping.stop(self._is_shutdown)
 
     def interrupt_main_thread(self) -> None:
         """Raises TimeLimitReached or EventCancelled in the event on the main thread, if the consumer has asked for
@@ -161,6 +162,7 @@ class Workers:
             elif isinstance(message, CountConnections):
                 _start_thread("postroom-connections", lambda: self._send(count_connections()))
             elif isinstance(message, Stop):
+                self._is_shutdown = message.shutdown
                 break
             else:
                 self._answer(message)

@@ -5,7 +5,7 @@ an earlier broker, from release 0.2 or earlier, from a time when the broker's se
 may not write the broker's tables.
 """
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 from postroom.base.databases.batches import Batches
 from postroom.base.databases.tables import MissingTables
@@ -31,6 +31,12 @@ def forward_leftovers(source: Source, relay: str, attempts: Attempts) -> Batches
             attempts.failed(place, error)
     else:
         attempts.succeeded(place)
+
+
+def leave(source: Source, relay: str) -> None:
+    """Deletes the heartbeat of a relay that is stopping. If that fails, the heartbeat soon counts as dead."""
+    with suppress(OutboxError), closing(source.open()) as database:
+        database.leave(relay)
 
 
 def _forward(database: OutboxDatabase, relay: str | None, attempts: Attempts) -> Batches:
