@@ -2,6 +2,7 @@
 headers is made safe for a terminal."""
 
 import time
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -33,6 +34,12 @@ def with_name(event_id: str, name: str) -> str:
 def counted(number: int, noun: str = "event") -> str:
     """Returns a number with its noun: ``1 event``, ``1,204 events``."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
+def some_of(names: Sequence[str]) -> str:
+    """Returns the first three names, and how many are left out: ``a, b, c and 297 more``."""
+    shown = ", ".join(names[:3])
+    return f"{shown} and {len(names) - 3:,} more" if len(names) > 3 else shown
 
 
 def count(number: int | None) -> str:

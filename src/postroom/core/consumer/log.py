@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
+from postroom.base.formatting import some_of
 from postroom.base.policy.failures import places
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import Ack, Bury, Verdict
@@ -274,20 +275,18 @@ class Log:
     # Executors
 
     def executor_started(self, queues: Sequence[str]) -> None:
-        for queue in queues:
-            self.metrics.counts[queue].started += 1
-        _log.debug("an executor of %s is ready", ", ".join(queues))
+        self.metrics.started[tuple(queues)] += 1
+        _log.debug("an executor of %s is ready", some_of(queues))
 
     def executor_died(self, queues: Sequence[str], how: str, alone: bool) -> None:
         """Records that an executor exited unexpectedly. ``alone`` is true for the quarantine executor."""
-        for queue in queues:
-            self.metrics.counts[queue].died += 1
+        self.metrics.died[tuple(queues)] += 1
         text = (
             "the separate executor for suspect events of %s %s"
             if alone
             else "an executor of %s %s; another is started"
         )
-        _log.warning(text, ", ".join(queues), how)
+        _log.warning(text, some_of(queues), how)
 
 
 def duration(seconds: float) -> str:

@@ -10,7 +10,7 @@ import os
 import socket
 import time
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -42,7 +42,8 @@ log = logging.getLogger("postroom")
 
 APPEND_INTERVAL: Final = 5.0
 APPEND_TIMEOUT: Final = 2.0
-BYTES_A_SECOND: Final = 200.0  # that a consumer may append. After a large record it waits longer
+MAX_DETAILED_SIZE: Final = 11_000  # bytes above which a record leaves out its finer histograms
+ALWAYS_COUNTED: Final = 10  # how many of an executor's queues count its start and death even while they are idle
 WARN_AFTER: Final = 600.0  # seconds without a successful append before a warning is logged
 
 
@@ -56,9 +57,16 @@ class Metrics:
         self.failures: dict[str, Failures] = {}  # of the queues with attempts since the last record
         self._timings: defaultdict[str, Timings] = defaultdict(Timings)
         self._flows: dict[str, EndedFlows] = {}
+        # Executors, by the queues that they serve.
+        self.started: Counter[tuple[str, ...]] = Counter()
+        self.died: Counter[tuple[str, ...]] = Counter()
         self.release = ""
         self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
         self.unrecorded = False  # the history is turned off
+
+    @property
+    def has_counts(self) -> bool:
+        return bool(self.counts or self.failures or self.started or self.died)
 
     def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
         """Counts successful events of one queue, which took ``seconds`` each."""
@@ -111,9 +119,10 @@ class Metrics:
         and nothing waits, or if the counts were already taken in this minute."""
         now, backlog = now or time.time(), backlog or {}
         has_backlog = any(each.ready or each.prefetched for each in backlog.values())
-        if not (self.counts or self.failures or has_backlog) or now // 60 <= self.minute:
+        if not (self.has_counts or has_backlog) or now // 60 <= self.minute:
             return None
         self.minute = int(now // 60)
+        self._count_executors()
         taken = self.counts, dict(self._named)
         self.counts, self._named = defaultdict(Counts), defaultdict(dict)
         as_of = time.monotonic() - (time.time() - now)  # readers count the ages in a report from the record's time
@@ -126,10 +135,21 @@ class Metrics:
             socket.gethostname(), os.getpid(), at, *taken, self.release, failures, timings, backlog, flows
         )
 
+    def _count_executors(self) -> None:
+        """Moves the executors' starts and deaths to the counts of their queues. It leaves out most of the idle
+        queues, because a shared pool serves every declared job."""
+        active = set(self.counts)
+        for served in self.started.keys() | self.died.keys():
+            for queue in active.intersection(served).union(served[:ALWAYS_COUNTED]):
+                self.counts[queue].started += self.started[served]
+                self.counts[queue].died += self.died[served]
+        self.started.clear()
+        self.died.clear()
+
 
 class MetricsWriter:
     """Appends the metrics to the stream. While the broker is unavailable, one record is kept for a retry, and
-    counting continues into the next. ``reports`` returns the state of the queues whose backlog is recorded."""
+    counting continues into the next. ``reports`` returns the state of at least the queues that have work."""
 
     def __init__(self, broker: Broker, metrics: Metrics, reports: Callable[[], list[WorkerReport]] = list) -> None:
         self._reports = reports
@@ -138,13 +158,12 @@ class MetricsWriter:
         self._metrics = metrics
         self._waiting: list[Message] = []
         self._failing = False
-        self._free_at = 0.0
         self._succeeded = time.monotonic()
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(APPEND_INTERVAL)
-            if not self._waiting and time.monotonic() >= self._free_at:
+            if not self._waiting:
                 self._take(time.time(), await self._backlog())  # a slow broker must not change the record's minute
             await self._append()
 
@@ -157,21 +176,19 @@ class MetricsWriter:
 
     async def _backlog(self) -> dict[str, Backlog]:
         """Measures the backlog if a record is due. Without counts, it does so only once a minute."""
-        minute, counts = time.time() // 60, self._metrics.counts
-        if minute <= self._metrics.minute or (minute == self._measured and not counts):
+        minute = time.time() // 60
+        if minute <= self._metrics.minute or (minute == self._measured and not self._metrics.has_counts):
             return {}
         self._measured = minute
-        return await measure_backlog(self._broker, self._reports(), counts)
+        return await measure_backlog(self._broker, self._reports(), self._metrics.counts)
 
     def _take(self, now: float, backlog: dict[str, Backlog]) -> None:
         if (record := self._metrics.take_counts(backlog, now)) is not None:
             body = msgspec.json.encode(record)
-            if len(body) > 55 * BYTES_A_SECOND:
-                record.timings = {}  # coarser percentiles are better than a record that delays the next one
+            if len(body) > MAX_DETAILED_SIZE:
+                record.timings = {}
                 body = msgspec.json.encode(record)
-            message = Message(new_id(), body, {}, time.time())
-            self._waiting.append(message)
-            self._free_at = time.monotonic() + len(message.body) / BYTES_A_SECOND
+            self._waiting.append(Message(new_id(), body, {}, time.time()))
 
     async def _append(self) -> None:
         """Appends the waiting records, and keeps them for the next call if that fails."""

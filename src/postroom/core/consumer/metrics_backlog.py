@@ -17,25 +17,28 @@ EMPTY_FOR: Final = 3.0
 """Seconds for which a queue that the consumer has found empty is assumed to stay so."""
 MAX_AGE: Final = 5.0
 """How many seconds old the broker's figures may be."""
-MAX_IDLE_QUEUES: Final = 50
-"""How many idle queues a record lists, so that it stays small."""
+FEW_QUEUES: Final = 50
+"""A consumer with at most this many queues also records the idle ones, so that their charts have no gaps."""
 
 
 async def measure_backlog(
     broker: Broker, reports: Sequence[WorkerReport], active: Collection[str]
 ) -> dict[str, Backlog]:
-    """Returns the backlog of the reported queues, without those that the broker fails to count. ``active`` are the
-    queues that have had attempts since the last record. An idle consumer does not query the broker."""
+    """Returns the backlog of the queues that have work, without those that the broker fails to count. ``active`` are
+    the queues that have had attempts since the last record. An idle consumer does not query the broker."""
     busy = [report for report in reports if report.queue in active or report.in_hand or not _is_empty(report)]
     asked = [report.queue for report in busy if broker.polls_cheaply or not _is_empty(report)]
-    ready = {report.queue: 0 for report in [*busy, *reports[:MAX_IDLE_QUEUES]] if report.queue not in asked}
+    listed = reports if len(reports) <= FEW_QUEUES else busy
+    ready = dict.fromkeys({report.queue for report in listed}.difference(asked), 0)
     if asked:
         with suppress(BrokerError):
             # The thread is a daemon, so the event loop does not wait for it at shutdown.
             counting = asyncio.wrap_future(in_background(lambda: broker.all_figures(asked, MAX_AGE)))
             figures = await asyncio.shield(counting)
             ready |= {queue: its.ready for queue, its in figures.items() if isinstance(its, Figures)}
-    return {each.queue: Backlog(ready[each.queue], each.prefetched) for each in reports if each.queue in ready}
+    return {
+        report.queue: Backlog(ready[report.queue], report.prefetched) for report in listed if report.queue in ready
+    }
 
 
 def _is_empty(report: WorkerReport) -> bool:

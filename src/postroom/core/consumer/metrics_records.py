@@ -1,7 +1,8 @@
 """The records that consumers append to the metrics stream."""
 
+from collections.abc import Sequence
 from operator import add
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -24,7 +25,7 @@ MAX_NAMES: Final = 200
 OTHER_NAMES: Final = "(other)"
 
 
-class Outcomes(Struct, array_like=True):
+class Outcomes(Struct, array_like=True, gc=False):
     """Counts a queue's attempts by outcome. Every attempt is counted once."""
 
     consumed: int = 0
@@ -50,7 +51,8 @@ class Counts(Outcomes, array_like=True):
     ``waits`` are the total and the histogram of the time from publish to first start, including any delay. Short
     events that finish within 5 ms of each other are counted with their average.
 
-    ``started`` and ``died`` count executors. An executor that serves several queues counts for each.
+    ``started`` and ``died`` count executors. One that serves several queues counts for the first ten, and for those
+    that have had attempts in the same minute.
     """
 
     durations: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
@@ -59,6 +61,16 @@ class Counts(Outcomes, array_like=True):
     started: int = 0
     died: int = 0
     flows_ended: int = 0  # flows whose function has returned, however often they were resumed
+
+    @classmethod
+    def sum_of(cls, parts: Sequence["Counts"]) -> "Counts":
+        """Returns the sum of at least one part. It adds by column, which is faster than ``add`` for each part."""
+        columns = zip(*map(msgspec.structs.astuple, parts), strict=True)
+        totals: list[Any] = [
+            list(map(sum, zip(*column, strict=False))) if isinstance(column[0], list) else sum(column)
+            for column in columns
+        ]
+        return cls(*totals)
 
     def add(self, other: "Counts") -> None:
         self.add_outcomes(other)
@@ -79,7 +91,7 @@ def outcomes_of(named: dict[str, Outcomes], name: str) -> Outcomes:
     return named[name]
 
 
-class Timings(Struct, array_like=True):
+class Timings(Struct, array_like=True, gc=False):
     """The histograms of ``Counts`` with finer buckets, for percentiles. The keys are indexes of ``FINE_BOUNDS``."""
 
     durations: dict[int, int] = {}
