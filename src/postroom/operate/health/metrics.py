@@ -7,8 +7,8 @@ import asyncio
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from copy import copy
 from functools import partial
 from typing import Final, Generic, Self, TypeVar
@@ -24,7 +24,6 @@ from postroom.core.consumer.metrics_records import (
     METRICS,
     Backlog,
     Counts,
-    MetricsRecord,
     Outcomes,
     Timings,
     outcomes_of,
@@ -280,8 +279,32 @@ class _Steps(Generic[V]):
         return [self._steps.get(number, {}) for number in range(now - self._number + 1, now + 1)]
 
 
+class _ReadRecord(msgspec.Struct):
+    """The fields of a ``MetricsRecord`` that are needed here. The others are not decoded."""
+
+    host: str
+    pid: int
+    at: float
+    queues: dict[str, Counts]
+    named: dict[str, dict[str, Outcomes]] = {}
+    release: str = ""
+    timings: dict[str, Timings] = {}
+    backlog: dict[str, Backlog] = {}
+
+
+class _BatchKey(msgspec.Struct, frozen=True):
+    """Records with the same key belong to the same buckets. ``step`` is the start of their minute if they are of the
+    last hour, and otherwise of their quarter of an hour."""
+
+    step: float = 0.0
+    day: float = 0.0
+    release: str = ""
+    is_recent: bool = False
+
+
 class _Numbers:
-    """The aggregated records of ``metrics.stream``."""
+    """The aggregated records of ``metrics.stream``. A day has a row for each consumer, minute and active queue, so
+    consecutive records are summed up in a batch before they are added to the buckets."""
 
     def __init__(self) -> None:
         self.minutes = _Steps(60, 60, Interval)
@@ -289,53 +312,111 @@ class _Numbers:
         self.consumers = _Steps(60, 60, dict[ConsumerId, Outcomes])
         self.hour_backlog = _Steps(60, 60, int)
         self.day_backlog = _Steps(900, 96, int)
-        self._backlogs = _Steps(60, 2, dict[ConsumerId, Backlog])
+        self._prefetched = _Steps(60, 2, dict[ConsumerId, int])
         self.days = _Steps(DAY, 2, Counts)
         self.named = _Steps(DAY, 2, dict[str, Outcomes])
         self.releases: defaultdict[str, list[Release]] = defaultdict(list)
+        self._batch: defaultdict[str, list[_ReadRecord]] = defaultdict(list)  # by queue
+        self._batch_key = _BatchKey()
 
-    def add(self, record: MetricsRecord, published: float) -> None:
-        now = time.time()
-        recent, today = record.at > now - 3600, published >= now // DAY * DAY
+    def add(self, record: _ReadRecord, published: float) -> None:
+        """Adds a record. Most of its numbers appear only after ``flush``."""
+        is_recent = record.at > time.time() - 3600
+        step = 60 if is_recent else 900
+        # The day is that of the append, so that nothing is added to a day that is over.
+        key = _BatchKey(record.at // step * step, published // DAY * DAY, record.release, is_recent)
+        if key != self._batch_key:
+            self.flush()
+            self._batch_key = key
+        for queue in record.queues:
+            self._batch[queue].append(record)
+        self._add_backlog(record, self.day_backlog.at(record.at))
+        if is_recent:
+            self._add_backlog(record, self.hour_backlog.at(record.at))
+            self._add_consumer(record)
+        for queue, by_name in record.named.items():
+            named = self.named.at(published)[queue]
+            for name, outcomes in by_name.items():
+                outcomes_of(named, name).add_outcomes(outcomes)
+
+    def flush(self) -> None:
+        """Sums up the batch of records, once for each queue and once for all queues."""
+        batch, self._batch = self._batch, defaultdict(list)
+        if not batch:
+            return
+        of_day = self.days.at(self._batch_key.day)
+        is_today = self._batch_key.day > time.time() - DAY
+        intervals = []
+        for queue, records in batch.items():
+            counts = _counts_in(records, queue)
+            intervals.append(Interval.of(counts, _timings_in(records, queue, counts)))
+            self._add_interval(queue, intervals[-1], records[0].at, records[-1].at)
+            total = of_day[queue]
+            if is_today:  # of yesterday only the names are needed
+                total.add(counts)
+        first = min(records[0].at for records in batch.values())
+        latest = max(records[-1].at for records in batch.values())
+        self._add_interval(ALL_QUEUES, Interval.combined(intervals), first, latest)
+
+    def _add_interval(self, queue: str, interval: Interval, first: float, latest: float) -> None:
+        if self._batch_key.is_recent:
+            self.minutes.at(first)[queue].add(interval)
+        self.quarters.at(first)[queue].add(interval)
+        release = self._release(queue, self._batch_key.release, first)
+        release.latest = max(release.latest, latest)
+        release.add_outcomes(interval)
+
+    def _add_consumer(self, record: _ReadRecord) -> None:
         consumer = record.host, record.pid
-        self._add_backlog(record)
+        minute = self.consumers.at(record.at)
         for queue, counts in record.queues.items():
-            interval = Interval.of(counts, record.timings.get(queue))
-            for key in (queue, ALL_QUEUES):
-                if recent:
-                    self.minutes.at(record.at)[key].add(interval)
-                    self.consumers.at(record.at)[key].setdefault(consumer, Outcomes()).add_outcomes(counts)
-                self.quarters.at(record.at)[key].add(interval)
-                self._release(key, record).add_outcomes(counts)
-            of_day = self.days.at(published)[queue]  # not `record.at`, so that nothing is added to a day that is over
-            if today:  # of yesterday only the names are needed
-                of_day.add(counts)
-            for name, outcomes in record.named.get(queue, {}).items():
-                outcomes_of(self.named.at(published)[queue], name).add_outcomes(outcomes)
+            minute[queue].setdefault(consumer, Outcomes()).add_outcomes(counts)
+        if record.queues:
+            total = AttemptCounts.total(record.queues.values())
+            minute[ALL_QUEUES].setdefault(consumer, Outcomes()).add_outcomes(total)
 
-    def _add_backlog(self, record: MetricsRecord) -> None:
+    def _add_backlog(self, record: _ReadRecord, highest: defaultdict[str, int]) -> None:
         """Adds a measurement. All consumers count the same ready events, but each its own prefetched ones."""
-        measured = self._backlogs.at(record.at)
-        minute, quarter = self.hour_backlog.at(record.at), self.day_backlog.at(record.at)
+        prefetched = self._prefetched.at(record.at)
         for queue, backlog in record.backlog.items():
-            total = 0
             if backlog.ready or backlog.prefetched:
-                measured[queue][record.host, record.pid] = backlog
-                total = backlog.ready + sum(each.prefetched for each in measured[queue].values())
-            minute[queue], quarter[queue] = max(minute[queue], total), max(quarter[queue], total)
+                prefetched[queue][record.host, record.pid] = backlog.prefetched
+                highest[queue] = max(highest[queue], backlog.ready + sum(prefetched[queue].values()))
+            elif queue not in highest:
+                highest[queue] = 0
 
-    def _release(self, queue: str, record: MetricsRecord) -> Release:
-        """Returns the queue's ``Release`` to which a record belongs, and advances its ``latest``. Appends a new one
-        for an unknown release or a rollback. During a deploy, the records of two releases alternate, which is no
-        rollback."""
+    def _release(self, queue: str, name: str, at: float) -> Release:
+        """Returns the queue's ``Release`` to which a record of this time belongs. Appends a new one for an unknown
+        release or a rollback. During a deploy, the records of two releases alternate, which is no rollback."""
         known = self.releases[queue]
-        for each in reversed(known):
-            if each.name == record.release and (each is known[-1] or record.at < each.latest + ROLLBACK_AFTER):
-                each.latest = max(each.latest, record.at)
-                return each
-        known.append(Release(name=record.release, first=record.at, latest=record.at, deployed=bool(known)))
+        for release in reversed(known):
+            if release.name == name and (release is known[-1] or at < release.latest + ROLLBACK_AFTER):
+                return release
+        known.append(Release(name=name, first=at, latest=at, deployed=bool(known)))
         del known[:-MAX_RELEASES]
         return known[-1]
+
+
+def _counts_in(records: Sequence[_ReadRecord], queue: str) -> Counts:
+    parts = [record.queues[queue] for record in records]
+    return parts[0] if len(parts) == 1 else Counts.sum_of(parts)
+
+
+def _timings_in(records: Sequence[_ReadRecord], queue: str, total: Counts) -> Timings:
+    """Returns the sum of a queue's histograms. A record without timings contributes the coarser ones of its counts.
+    ``total`` is the sum of all counts."""
+    coarse = [record for record in records if queue not in record.timings]
+    timings = Timings({}, {})
+    if coarse:
+        counts = total if len(coarse) == len(records) else _counts_in(coarse, queue)
+        timings = Timings(_by_fine_bucket(counts.durations), _by_fine_bucket(counts.waits))
+    for record in records:
+        if (part := record.timings.get(queue)) is not None:
+            for bucket, events in part.durations.items():
+                timings.durations[bucket] = timings.durations.get(bucket, 0) + events
+            for bucket, events in part.waits.items():
+                timings.waits[bucket] = timings.waits.get(bucket, 0) + events
+    return timings
 
 
 class _Followed:
@@ -345,7 +426,7 @@ class _Followed:
         self.summary = _Numbers()
         self.complete = False
         self.problem = ""
-        self._stream = Stream(broker, METRICS, MetricsRecord)
+        self._stream = Stream(broker, METRICS, _ReadRecord)
         self._lock = lock
 
     async def run(self) -> None:
@@ -357,12 +438,16 @@ class _Followed:
                 self.problem = str(error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    def _add(self, summary: _Numbers, record: Record[MetricsRecord]) -> None:
-        # Nobody reads a summary before it has caught up, so pages need not wait for that.
-        with self._lock if summary is self.summary else nullcontext():
+    def _add(self, summary: _Numbers, record: Record[_ReadRecord]) -> None:
+        if summary is not self.summary:  # Nobody reads it before it has caught up, so pages need not wait for that.
             summary.add(record.value, record.appended)
+            return
+        with self._lock:
+            summary.add(record.value, record.appended)
+            summary.flush()
 
     def _on_caught_up(self, summary: _Numbers) -> None:
+        summary.flush()
         self.summary = summary
         self.problem = ""
         self.complete = True

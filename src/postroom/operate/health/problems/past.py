@@ -1,9 +1,13 @@
 """Reads what the consumers have recorded in the last hours, to which the present is compared."""
 
 import time
+from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
+
+from msgspec import Struct
 
 from postroom.base.policy.backlog import RECENT, Minute
 from postroom.base.policy.cut_offs import CutOff
@@ -11,12 +15,24 @@ from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureRepor
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import Record, Stream
 from postroom.core.consumer.metrics import APPEND_INTERVAL
-from postroom.core.consumer.metrics_records import METRICS, MetricsRecord
+from postroom.core.consumer.metrics_records import METRICS, Backlog, Outcomes
 
 PERIOD: Final = 8 * 3600.0
 
+_BEGAN: Final = attrgetter("began")
 
-class _StoredMetrics(MetricsRecord):
+
+class _StoredMetrics(Struct):
+    """The fields of a ``MetricsRecord`` that are needed here. The others, and all histograms, are not decoded."""
+
+    host: str
+    pid: int
+    at: float
+    queues: dict[str, Outcomes]
+    release: str = ""
+    failures: dict[str, FailureReport] = {}
+    backlog: dict[str, Backlog] = {}
+    flows: dict[str, EndedFlows] = {}
     cut_off: tuple[CutOff, ...] = ()
 
 
@@ -25,7 +41,7 @@ class Past:
 
     def __init__(self, broker: Broker) -> None:
         self._stream = Stream(broker, METRICS, _StoredMetrics)
-        self._minutes: defaultdict[str, dict[float, Minute]] = defaultdict(dict)
+        self._minutes: defaultdict[str, list[Minute]] = defaultdict(list)  # oldest first
         self._cut_offs: set[CutOff] = set()
         self._failures: defaultdict[str, dict[Origin, tuple[float, FailureReport]]] = defaultdict(dict)
         self._succeeded: defaultdict[str, float] = defaultdict(float)  # the Unix time of each queue's latest success
@@ -35,9 +51,9 @@ class Past:
         self._backlogs: dict[str, tuple[float, float]] = {}  # when each was first and last recorded
         self._offset: int | None = None  # of the latest entry that was read
 
-    def minutes(self, queue: str) -> list[Minute]:
+    def minutes(self, queue: str) -> Sequence[Minute]:
         """Returns the minutes in which the queue has consumed events, oldest first."""
-        return [minute for _, minute in sorted(self._minutes.get(queue, {}).items())]
+        return self._minutes.get(queue, ())
 
     def backlog_age(self, queue: str, now: float) -> float:
         """Returns the seconds for which all records of the queue have had ready events, or 0 if none is recent."""
@@ -53,7 +69,7 @@ class Past:
         succeeded = min(now - self._succeeded[queue], last_success(live))
         for origin, (at, stored) in self._failures[queue].items():
             if all(each.origin != origin for each in live):
-                recorded = sum(minute.consumed for minute in self._minutes[queue].values() if minute.began > at)
+                recorded = sum(minute.consumed for minute in self.minutes(queue) if minute.began > at)
                 reported = sum(each.recent.consumed for each in live if last_success([each]) < now - at)
                 found.append(remainder(stored, max(0.0, now - at), succeeded, max(recorded, reported)))
         return [each for each in found if not each.is_clean]
@@ -77,15 +93,15 @@ class Past:
         for queue, stored in self._failures.items():
             self._failures[queue] = {origin: its for origin, its in stored.items() if its[0] > begin}
         for minutes in self._minutes.values():
-            for old in [began for began in minutes if began < begin]:
-                del minutes[old]
+            del minutes[: bisect_left(minutes, begin, key=_BEGAN)]
 
     def _add(self, entry: Record[_StoredMetrics]) -> None:
         record = entry.value
         self._cut_offs.update(record.cut_off)
         at = record.at + APPEND_INTERVAL  # when the consumer made the record
         for queue, report in record.failures.items():
-            self._succeeded[queue] = max(self._succeeded[queue], at - last_success([report]))
+            if report.consumed is not None and at - report.consumed > self._succeeded[queue]:
+                self._succeeded[queue] = at - report.consumed
             if not report.is_clean:
                 self._failures[queue][report.origin] = at, report
         for queue, flows in record.flows.items():
@@ -96,13 +112,24 @@ class Past:
             else:
                 self._backlogs.pop(queue, None)
         began = record.at // 60 * 60
+        consumer = record.host, record.pid
         for queue, outcomes in record.queues.items():
             if outcomes.consumed:
-                minute = self._minutes[queue].setdefault(began, Minute(began))
+                minute = _minute_in(self._minutes[queue], began)
                 minute.consumed += outcomes.consumed
                 minute.failed += outcomes.failed + outcomes.buried
                 minute.seconds += outcomes.seconds
-                minute.consumers.add((record.host, record.pid))
+                minute.consumers.add(consumer)
                 minute.release = record.release
                 if queue not in record.failures:  # from release 0.3 or earlier
                     self._succeeded[queue] = max(self._succeeded[queue], record.at)
+
+
+def _minute_in(minutes: list[Minute], began: float) -> Minute:
+    """Returns the minute that ``began`` at this time, and inserts it if it is missing."""
+    if minutes and minutes[-1].began == began:
+        return minutes[-1]
+    place = bisect_left(minutes, began, key=_BEGAN)
+    if place == len(minutes) or minutes[place].began != began:
+        minutes.insert(place, Minute(began))
+    return minutes[place]
