@@ -56,6 +56,8 @@ class Problem(Struct, frozen=True):
     common: tuple[tuple[str, str], ...] = ()
     """What most of the affected events have in common, as pairs of a kind and a value. The kinds are ``name``,
     ``step``, ``release``, ``host``, ``consumer``, and ``occupied_by`` for the queue that occupies their pool."""
+    queues: tuple[str, ...] = ()
+    """The queues that are affected, the worst first, if one cause gives this problem to several."""
 
     @property
     def key(self) -> str:

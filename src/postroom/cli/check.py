@@ -165,8 +165,11 @@ def _subject(queues: list[str]) -> str:
 
 
 def _of_queues(args: Any) -> CheckResult:
+    broker = broker_for(args)  # This imports the application, which declares the bounds.
+    declared_bounds_of = declared_bounds()
+
     def bounds(queue: str) -> Bounds:
-        declared = declared_bounds(queue)
+        declared = declared_bounds_of(queue)
         return structs.replace(
             declared,
             burst=args.burst or declared.burst,
@@ -176,7 +179,7 @@ def _of_queues(args: Any) -> CheckResult:
             dead=args.dead,
         )
 
-    return check_queues(broker_for(args), args.what, args.names, bounds)
+    return check_queues(broker, args.what, args.names, bounds)
 
 
 def _of_outbox(args: Any) -> CheckResult:

@@ -18,7 +18,7 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, count, counted, first_line, per_second, span
-from postroom.base.policy.checks import CheckState
+from postroom.base.policy.checks import Bounds, CheckState
 from postroom.base.policy.failures import endless_retries
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.stream import is_stream
@@ -115,7 +115,8 @@ def _print(
     if not listed.queues:
         show("no queues: none is declared and the broker has none")
         return
-    rows = [_row(state, delayed.get(state.queue)) for state in listed.queues]
+    bounds_of = declared_bounds()
+    rows = [_row(state, delayed.get(state.queue), bounds_of(state.queue)) for state in listed.queues]
     heads = list(HEADS)
     if with_outbox:
         heads.insert(1, "OUTBOX")
@@ -128,7 +129,7 @@ def _print(
         show(f"{safe(queue)}: {describe_overdue(number)}")
 
 
-def _row(state: ListedQueue, delayed: DelayedCounts | None) -> list[str]:
+def _row(state: ListedQueue, delayed: DelayedCounts | None, bounds: Bounds) -> list[str]:
     figures = state.figures
     if figures is None:
         why = state.error or ("a stream" if is_stream(state.queue) else "not made yet")
@@ -144,7 +145,7 @@ def _row(state: ListedQueue, delayed: DelayedCounts | None) -> list[str]:
         span(figures.oldest),
         per_second(figures.rate),
         span(state.clear),
-        _remark(state),
+        _remark(state, bounds),
     ]
 
 
@@ -156,10 +157,10 @@ def _retrying_and_scheduled(delayed: DelayedCounts | None) -> tuple[str, str]:
     return count(delayed.retrying), count(delayed.scheduled)
 
 
-def _remark(state: ListedQueue) -> str:
+def _remark(state: ListedQueue, bounds: Bounds) -> str:
     """Returns the last column: a problem that no other column shows or else the postponed events, then the prefetched
     events and the waiting flows."""
-    states = [problem.state for problem in judge(state, declared_bounds(state.queue)) if problem.state in REMARKS]
+    states = [problem.state for problem in judge(state, bounds) if problem.state in REMARKS]
     remark = (REMARKS[states[0]] if states else "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
     if not states and endless_retries([report.failures for report in state.reports]):
         remark = "ONLY RETRIES"

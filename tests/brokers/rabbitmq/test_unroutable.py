@@ -107,7 +107,7 @@ class TestMissingQueues:
         assert broker.delayed() == MANY
         assert broker.without_queue() == {"old": MANY}
         (status,) = [
-            each for each in check_queues(broker, "queues", [], declared_bounds).statuses if each.subject == "old"
+            each for each in check_queues(broker, "queues", [], declared_bounds()).statuses if each.subject == "old"
         ]
         assert status.what == "40 events came due while it did not exist, and wait for it and its consumer"
         Queue("good")

@@ -29,7 +29,7 @@ def overview(request: HttpRequest) -> HttpResponse:
     wanted = request.GET.get("find", "").strip()
     states = snapshot.listing.queues
     groups = list(group_queues(states).values())
-    worst, period = worst_by_group(snapshot.problems, groups), period_of(request)
+    worst, period = worst_by_group(snapshot.problems_by_queue, groups), period_of(request)
     matching = [group for group in _ranked(groups, worst, snapshot) if wanted.casefold() in group.name.casefold()]
     has_flows = any(group.is_flow for group in groups)
     totals = event_numbers(None, snapshot, links, has_flows)

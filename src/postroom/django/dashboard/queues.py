@@ -46,9 +46,9 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
     groups, period = group_queues(snapshot.listing.queues), period_of(request)
     group = groups.get(queue, QueueGroup([state]))
     activity = activity_of(group, period.intervals_of(history))
-    problems = [problem for problem in snapshot.problems if problem.queue in group.queues]
+    problems = [problem for problem in snapshot.problems_by_queue if problem.queue in group.queues]
     # What could not be read for any queue may hide a problem of this one.
-    problems += [each for each in snapshot.problems if not each.queue and each.level is Level.UNKNOWN]
+    problems += [each for each in snapshot.problems_by_queue if not each.queue and each.level is Level.UNKNOWN]
     by_name = history.today_by_name().get(queue, {})
     row = queue_row(group, worst_by_group(problems, [group]).get(queue), snapshot, history, links, group.is_flow)
     context = {

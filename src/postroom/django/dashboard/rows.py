@@ -145,7 +145,8 @@ def _problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[str, A
     """Returns a problem's row. Its private details and the messages of its errors need the permission to see
     payloads, because a message may quote a payload in words that are not masked."""
     errors = problem.errors or ([problem.error] if problem.error else [])
-    payloads = bool(problem.private or errors) and may_see_payloads(user, problem.queue)
+    queues = problem.queues or [problem.queue]
+    payloads = bool(problem.private or errors) and all(may_see_payloads(user, queue) for queue in queues)
     offered = remedies(problem, snapshot, user)
     return {
         "problem": problem,

@@ -16,7 +16,7 @@ from postroom.extend import Broker
 from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.listing import QueueListing, list_queues
 from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.problems import ProblemFinder, by_cause
 from postroom.operate.import_application import describe_import_error
 
 from .background import Refreshed
@@ -34,7 +34,8 @@ PAGE_TIMEOUT: Final = 0.2
 
 class Snapshot(Struct, frozen=True):
     """The state of all queues. ``away``: why the broker is unavailable; then ``listing`` is empty. ``problems``:
-    the worst first. ``attempts``: how many each queue had in the last hour. ``at``: the local time of day.
+    one for each cause, the worst first. ``problems_by_queue``: the same, with those of each queue apart.
+    ``attempts``: how many each queue had in the last hour. ``at``: the local time of day.
     ``not_checked``: what the problems cannot cover. ``delayed``: the delayed events by queue, where known."""
 
     away: str
@@ -44,6 +45,7 @@ class Snapshot(Struct, frozen=True):
     at: str
     not_checked: str = ""
     delayed: dict[str, DelayedCounts] = {}
+    problems_by_queue: list[Problem] = []
 
 
 class Watch:
@@ -72,17 +74,22 @@ class Watch:
             away = str(error)
         try:
             with self._finding:  # after ``forget``, two reads may overlap
-                problems = self._finder.find(None if away else listed)
+                problems = self._finder.find_by_queue(None if away else listed)
                 delayed = self._delayed.count(listed.queues)
         finally:
             connections.close_all()  # this thread's, which may have counted flows
-        if away and not any(each.state is CheckState.NO_BROKER for each in problems):
-            problems.insert(0, Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", away, "postroom doctor"))
-        if self._workers is not None:
-            problems.insert(0, self._workers)
-        gaps = "" if problems else self._finder.not_checked()
+        first = [] if self._workers is None else [self._workers]
+        if away and not any(problem.state is CheckState.NO_BROKER for problem in problems):
+            first.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", away, "postroom doctor"))
         return Snapshot(
-            away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S %Z"), gaps, delayed
+            away,
+            listed,
+            problems=[*first, *by_cause(problems)],
+            attempts=self.history.attempts_of_hour(),
+            at=time.strftime("%H:%M:%S %Z"),
+            not_checked="" if first or problems else self._finder.not_checked(),
+            delayed=delayed,
+            problems_by_queue=[*first, *problems],
         )
 
 

@@ -75,6 +75,7 @@ class Reason(enum.StrEnum):
     GROWN = "ten times as many"
     CRITICAL = "now critical"
     MORE = "more after a quiet hour"
+    MORE_QUEUES = "more queues"
 
 
 class Incident(Struct, omit_defaults=True):
@@ -94,6 +95,8 @@ class Incident(Struct, omit_defaults=True):
     errors: list[str] = []
     latest: int = 0  # its count at the latest check
     quiet: int = 0  # checks since the count has last grown
+    queues: int = 0  # of how many people have been told, if the problem affects several
+    spread: int = 0  # checks in a row that have found it in more queues than that
 
 
 class Alert(Struct, frozen=True):
@@ -125,6 +128,8 @@ class Comparison(Struct):
                 count=max(before.count, problem.count),
                 errors=[*before.errors, *alert.errors],
                 quiet=0,
+                queues=max(before.queues, len(problem.queues)),
+                spread=0,
             )
         for key, each in self.resolved.items():
             incidents[key] = Incident(each.subject, each.state, each.path, each.since, returns=each.returns + 1)
@@ -163,6 +168,7 @@ def _seen(before: Incident | None, problem: Problem, now: float) -> Incident:
     incident = structs.replace(
         before, state=problem.state.value, path=problem.path, seen=before.seen + 1, missed=0, latest=problem.count
     )
+    incident.spread = before.spread + 1 if len(problem.queues) > before.queues else 0
     if problem.state is CheckState.DEAD_LETTERS:
         incident.count = min(incident.count, problem.count)  # some were requeued or dropped
         if problem.count <= before.latest:
@@ -194,6 +200,7 @@ def _alert(incident: Incident, problem: Problem) -> Alert | None:
         (Reason.GROWN, problem.state is not CheckState.RETRYING and problem.count >= GROWTH * max(incident.count, 1)),
         (Reason.CRITICAL, problem.level is Level.CRITICAL and not incident.critical),
         (Reason.MORE, problem.count > incident.latest and incident.quiet >= HOUR),
+        (Reason.MORE_QUEUES, incident.spread >= CONFIRM),
     )
     return next((Alert(problem, reason, errors) for reason, applies in reasons if applies), None)
 
@@ -217,7 +224,10 @@ def _hides(problem: Problem, incident: Incident) -> bool:
         return incident.state in (*_OF_OUTBOXES, CheckState.OPEN_TRANSACTION)
     if problem.subject == ALL_CONSUMERS:
         return incident.state not in (*NOTHING_KNOWN, *_OF_OUTBOXES, CheckState.DEAD_LETTERS)
-    if problem.subject != incident.subject:
+    if incident.subject in problem.queues:
+        if incident.state == problem.state or (incident.state in BACKLOGS and problem.state in BACKLOGS):
+            return True  # The queue's problem is part of this one now.
+    elif problem.subject != incident.subject and not (problem.queues and incident.queues):
         return False
     if incident.state == CheckState.DEAD_LETTERS:
         return problem.state is CheckState.NO_FIGURES

@@ -24,8 +24,8 @@ def queues_by_consumer() -> dict[str, list[str]]:
     for queue, each in assignments.items():
         if queue not in companions:
             name = kubernetes_label(f"queue-{queue}") if each.options.dedicated else SHARED_CONSUMER
-            found[name] = list(dict.fromkeys([*found.get(name, []), queue, *each.companions]))
-    return found
+            found.setdefault(name, []).extend([queue, *each.companions])
+    return {name: list(dict.fromkeys(queues)) for name, queues in found.items()}
 
 
 def backlog_as_json(broker: Broker) -> str:

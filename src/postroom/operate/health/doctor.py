@@ -10,7 +10,7 @@ from pathlib import Path
 from postroom.base.finding import Finding
 from postroom.base.formatting import counted
 from postroom.base.policy import checks
-from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.checks import Bounds, CheckState, Level
 from postroom.base.policy.report import stranger
 from postroom.base.problem import Problem
 from postroom.base.schedules.schedule_doubts import doubt
@@ -24,7 +24,7 @@ from postroom.core.queues.project import packages
 from postroom.core.runtime import runtime
 from postroom.core.runtime.configuration import unknown_variables
 from postroom.core.runtime.extension import Extension
-from postroom.core.runtime.runtime import new_broker, settings
+from postroom.core.runtime.runtime import current, new_broker, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import OutboxState, read_outboxes
 from postroom.operate.import_application import load_application
@@ -240,14 +240,15 @@ def queues(broker: Broker) -> Iterator[Finding]:
         )
     listed = list_queues_in_broker(broker, names, starting=registry.assignments())
     finder = ProblemFinder(broker)
-    found = [each for each in finder.find(listed) if not _is_reported(each)]
+    found = [problem for problem in finder.find(listed) if not _is_reported(problem)]
+    affected = {queue for problem in found for queue in (problem.subject, problem.queue, *problem.queues)}
+    bounds_of = declared_bounds()
     for state in listed.queues:
         yield from _declared(state)
-        if its := [each for each in found if each.subject == state.queue]:
-            yield from (_finding(each, state) for each in its)
-        elif not any(each.queue == state.queue for each in found):
-            yield from _without_problem(state)
-    yield from (_finding(each, None) for each in found if each.subject not in names)
+        yield from (_finding(problem, state) for problem in found if problem.subject == state.queue)
+        if state.queue not in affected:
+            yield from _without_problem(state, bounds_of(state.queue))
+    yield from (_finding(problem, None) for problem in found if problem.subject not in names)
     if registry.queues() and (gaps := finder.not_checked()):  # without an application, an earlier finding has warned
         yield Finding.ok("queues", gaps)
 
@@ -263,7 +264,11 @@ def _finding(found: Problem, state: ListedQueue | None) -> Finding:
     warning. A missing queue or consumer while nothing waits, or another application's queue, is only a warning too.
     ``state`` is that of the problem's queue, or None if its subject is no listed queue."""
     is_grave = found.level is Level.CRITICAL or found.state is CheckState.NO_FIGURES
-    if state is None:
+    if found.queues:
+        about = found.subject
+        is_idle = found.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not found.count
+        is_grave &= not is_idle
+    elif state is None:
         about = "consumers" if found.subject == ALL_CONSUMERS else found.subject
         about = f"queue {about}" if found.state is CheckState.NO_QUEUE else about
     else:
@@ -271,7 +276,7 @@ def _finding(found: Problem, state: ListedQueue | None) -> Finding:
         idle = found.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not (
             state.figures and state.figures.ready
         )
-        is_foreign = not (state.queue in registry.assignments() or state.error or is_abandoned(state.figures))
+        is_foreign = not (state.queue in current().registry.assignments or state.error or is_abandoned(state.figures))
         is_grave &= not (idle or is_foreign)
     remedy = f"postroom help {found.state.value}" if found.remedy == "postroom doctor" else found.remedy
     return (Finding.problem if is_grave else Finding.warning)(about, found.sentence(private=True), remedy)
@@ -279,7 +284,7 @@ def _finding(found: Problem, state: ListedQueue | None) -> Finding:
 
 def _declared(state: ListedQueue) -> Iterator[Finding]:
     name, about = state.queue, f"queue {state.queue}"
-    declared = {queue.name: queue for queue in registry.queues()}
+    declared = current().registry.queues
     if not declared:
         return
     if name not in declared:
@@ -287,26 +292,26 @@ def _declared(state: ListedQueue) -> Iterator[Finding]:
             about, "it exists, and is not declared", "declare it again, unless it belongs to another application"
         )
         return
-    if name not in registry.assignments():
+    if name not in current().registry.assignments:
         what = "no worker of this application is assigned to it"
         yield Finding.warning(about, what, f'@assign_queue("{name}"), unless another program consumes it')
     if undecodable := trouble(declared[name].payload):
         yield Finding.problem(about, undecodable, "change its payload type")
 
 
-def _without_problem(state: ListedQueue) -> Iterator[Finding]:
+def _without_problem(state: ListedQueue, bounds: Bounds) -> Iterator[Finding]:
     """Yields the findings about a queue that has no entry in the list of problems, such as one without a worker: a
     read error, a pause, dead letters, another project's consumer, or else that it is OK."""
     about, figures = f"queue {state.queue}", state.figures
     if state.error is not None:
         yield Finding.problem(about, state.error)
         return
-    found = judge(state, declared_bounds(state.queue))
+    found = judge(state, bounds)
     # Another program's consumers answer no questions, so nothing else is known.
     if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
         yield from (Finding.warning(about, each.what, each.remedy) for each in found)
         return
-    if state.queue in registry.assignments() and (other := stranger(state.reports, packages())):
+    if state.queue in current().registry.assignments and (other := stranger(state.reports, packages())):
         yield Finding.warning(about, shared_with(other), SHARED_REMEDY)
         return
     if figures is None:

@@ -1,8 +1,7 @@
 """All numbers in Prometheus's text format: https://prometheus.io/docs/instrumenting/exposition_formats/
 
 Counters begin at 0 for queues, and for up to 200 known names in each; further names count as ``(other)``. A name that
-was not known appears only with its first attempt, which ``increase()`` misses. A consumer with hundreds of active
-names reports less often than once a minute.
+was not known appears only with its first attempt, which ``increase()`` misses. So do a queue's histograms.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -25,7 +24,7 @@ from postroom.operate.events.outbox import OutboxState, read_outboxes
 from . import service_checks
 from .listing import ListedQueue, QueueListing, list_queues
 from .metrics import MetricsReader
-from .problems import ProblemFinder
+from .problems import MANY_QUEUES, ProblemFinder, by_cause
 
 PROMETHEUS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The content type."""
@@ -52,10 +51,10 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
     if up:
         parts += _now(listed)
     if up and history.wait(COUNTS_TIMEOUT):  # Prometheus would take incomplete counts for a reset
-        # Counters start at zero, because increase() does not see the first value of a series.
-        zeros = {each.queue: Counts() for each in listed.queues if not is_stream(each.queue)}
-        parts += [*_since_midnight(zeros | history.today()), *_by_name(_counts_of_known_names(history))]
-    parts.append(problems(finder.find(listed if up else None)))
+        queues = [state.queue for state in listed.queues if not is_stream(state.queue)]
+        parts += [*_since_midnight(history.today(), queues), *_by_name(_counts_of_known_names(history))]
+    # Users' rules select problems by the label queue, so a few queues with one cause each keep their series.
+    parts.append(problems(by_cause(finder.find_by_queue(listed if up else None), MANY_QUEUES)))
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
         host, port = "127.0.0.1", settings().live_port
@@ -120,17 +119,20 @@ def problems(found: list[Problem]) -> str:
     return _family("problem", "gauge", "1 for each problem that the dashboard and postroom doctor show.", samples)
 
 
-def _since_midnight(today: Mapping[str, Counts]) -> Iterator[str]:
-    """Yields the consumers' counters and histograms. Every process that reads them gets the same numbers."""
+def _since_midnight(used: Mapping[str, Counts], queues: Iterable[str]) -> Iterator[str]:
+    """Yields the consumers' counters and histograms. Every process that reads them gets the same numbers. ``used``
+    has the counts of the queues with recent records. The other ``queues`` have no histograms, to save series."""
+    # Counters start at zero, because increase() does not see the first value of a series.
+    today = {**dict.fromkeys(queues, Counts()), **used}
     attempts = [
         ({"queue": queue, "outcome": outcome}, getattr(counts, outcome))
         for queue, counts in today.items()
         for outcome in OUTCOMES
     ]
     yield _family("attempts_total", "counter", "Attempts to consume an event, by their outcome.", attempts)
-    took = {queue: (counts.durations, counts.seconds) for queue, counts in today.items()}
+    took = {queue: (counts.durations, counts.seconds) for queue, counts in used.items()}
     yield _histogram("consume_seconds", "How long workers took for an event.", took)
-    waited = {queue: (counts.waits, counts.waited) for queue, counts in today.items()}
+    waited = {queue: (counts.waits, counts.waited) for queue, counts in used.items()}
     yield _histogram("wait_seconds", "Time from the publish to the start.", waited)
     started = [({"queue": queue}, counts.started) for queue, counts in today.items()]
     yield _family("executors_started_total", "counter", "Executors that were started.", started)

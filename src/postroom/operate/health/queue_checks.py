@@ -10,7 +10,7 @@ from postroom.base.problem import BACKLOGS, Problem
 from postroom.brokers.base import Broker
 
 from .listing import ListedQueue, with_flows
-from .problems import ProblemFinder, of_policies
+from .problems import ProblemFinder, by_cause, of_policies
 from .queue_state import BoundsOf, read, status_without_problem
 from .service_checks import CheckResult, Measure
 
@@ -55,8 +55,8 @@ REPORTED_WHILE_EVENTS_WAIT: Final = {"queues": {*_UNSERVED, CheckState.NO_ANSWER
 
 
 def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: BoundsOf) -> CheckResult:
-    """Runs the check ``problems``, ``consumers``, ``queues`` or ``worker`` on these queues, or on all. Raises
-    BrokerError and UnknownQueue."""
+    """Runs the check ``problems``, ``consumers``, ``queues`` or ``worker`` on these queues, or on all. Queues
+    that are named each get their own lines. Raises BrokerError and UnknownQueue."""
     listed = read(broker, queues)
     if what == "problems":
         finder = ProblemFinder(broker, bounds_of)
@@ -72,10 +72,11 @@ def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: Bounds
     finder = ProblemFinder(broker, bounds_for_check, named=queues)
     symptoms = [*finder.symptoms(with_flows(broker, listed)), *finder.of_missing_queues(listed)]
     reported = [problem for problem in _about(queues, symptoms) if _is_reported(what, problem)]
-    result = CheckResult(reported, [])
+    result = CheckResult(reported if queues else by_cause(reported), [])
+    subjects = {problem.subject for problem in reported}
     for state in listed.queues:
         bounds = bounds_of(state.queue)
-        if all(problem.subject != state.queue for problem in reported):
+        if state.queue not in subjects:
             result.statuses.append(status_without_problem(state, bounds))
         if state.figures is not None:
             result.measures += _measures(what, state, bounds)

@@ -108,12 +108,17 @@ def _problem(state: ListedQueue, judgement: Judgement, bounds: Bounds) -> Proble
     return problem
 
 
-def declared_bounds(queue: str) -> Bounds:
-    """Returns the thresholds that a queue's worker declares, or the default ones. A dedicated queue may scale to
-    zero, unless its consumer has a schedule to publish."""
+def declared_bounds() -> BoundsOf:
+    """Returns the thresholds that the imported workers declare, and the default ones for other queues. A dedicated
+    queue may scale to zero, unless its consumer has a schedule to publish."""
     assignments = registry.assignments()
-    if (assignment := assignments.get(queue)) is None:
-        return Bounds()
-    owner = next((other for other in assignments.values() if queue in other.companions), assignment)
-    scales_to_zero = owner.options.dedicated and owner.schedule is None
-    return Bounds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)
+    owners = {name: assignment for assignment in assignments.values() for name in assignment.companions}
+
+    def bounds_of(queue: str) -> Bounds:
+        if (assignment := assignments.get(queue)) is None:
+            return Bounds()
+        owner = owners.get(queue, assignment)
+        scales_to_zero = owner.options.dedicated and owner.schedule is None
+        return Bounds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)
+
+    return bounds_of

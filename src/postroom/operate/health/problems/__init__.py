@@ -6,7 +6,8 @@ RabbitMQ lists such queues only through its management API. Growing memory is re
 executors that are recycled. A shutdown counts as a cut-off only if the consumer itself ends the event.
 """
 
+from .causes import MANY_QUEUES, by_cause
 from .finder import ProblemFinder
 from .surroundings import of_policies
 
-__all__ = ["ProblemFinder", "of_policies"]
+__all__ = ["MANY_QUEUES", "ProblemFinder", "by_cause", "of_policies"]

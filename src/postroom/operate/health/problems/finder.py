@@ -1,14 +1,14 @@
 """Reads all sources, and makes the list of problems."""
 
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
 from msgspec import structs
 
 from postroom.base.formatting import first_line
-from postroom.base.policy.checks import SEVERITY, CheckState, Level
+from postroom.base.policy.checks import Bounds, CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -22,6 +22,7 @@ from postroom.operate.health.listing import ListedQueue, QueueListing, list_queu
 
 from . import failures, flows, queues, schedules
 from .alerts import undelivered_alerts
+from .causes import by_cause, worst_first
 from .consequences import without_consequences
 from .letters import Letters
 from .past import Past
@@ -50,7 +51,7 @@ class ProblemFinder:
     def __init__(
         self,
         broker: Broker,
-        bounds_of: queue_state.BoundsOf = queue_state.declared_bounds,
+        bounds_of: queue_state.BoundsOf | None = None,
         named: Collection[str] = (),
     ) -> None:
         self._named = named
@@ -67,8 +68,12 @@ class ProblemFinder:
         self._alerts = _Cached[list[Problem]](age)
 
     def find(self, listed: QueueListing | None = None) -> list[Problem]:
-        """Returns all problems, the worst first. A source that cannot be read is a problem too, so this raises no
-        PostroomError. Pass ``listed`` if you have just read the state of all queues."""
+        """Returns all problems, one for each cause and the worst first. A source that cannot be read is a problem
+        too, so this raises no PostroomError. Pass ``listed`` if you have just read the state of all queues."""
+        return by_cause(self.find_by_queue(listed))
+
+    def find_by_queue(self, listed: QueueListing | None = None) -> list[Problem]:
+        """Returns what ``find`` does, but each queue has its own problems, also if they share a cause."""
         found: list[Problem] = []
         try:
             if listed is None:
@@ -88,7 +93,7 @@ class ProblemFinder:
                 found += self._alerts.get(lambda: undelivered_alerts(self._broker))
         if any(each.state is CheckState.NO_WRITES for each in found):
             found = [each for each in found if each.state not in WITHOUT_WRITES]
-        return sorted(found, key=lambda each: (-SEVERITY.index(each.level), -each.count, each.key))
+        return worst_first(found)
 
     def of_missing_queues(self, listed: QueueListing) -> list[Problem]:
         """Returns a problem for each queue that did not exist when its delayed events became due."""
@@ -118,12 +123,16 @@ class ProblemFinder:
         with _reading("schedules", found):
             found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
         with _reading("flows", found):
-            found += self._flows.get(lambda: flows.waiting_too_long(self._broker, list(states)))
+            found += self._flows.get(lambda: flows.waiting_too_long(self._broker, states))
         pauses: dict[str, AuditEntry] = {}
         with _reading("audit log", found):
             pauses = latest_pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
-        for state in states.values():
-            found += self._of_queue(state, bool(listed.silenced), pauses.get(state.queue), found)
+        broken = {problem.subject for problem in found if problem.state is CheckState.SCHEDULE_BROKEN}
+        bounds_of = self._bounds_of or queue_state.declared_bounds()
+        for queue, state in states.items():
+            found += self._of_queue(
+                state, bounds_of(queue), bool(listed.silenced), pauses.get(queue), queue in broken
+            )
         for state in listed.queues:
             if state.queue not in states:
                 found += queues.without_worker(state)
@@ -171,14 +180,12 @@ class ProblemFinder:
         return failures.with_culprits(problem, state, self._past.minutes(state.queue))
 
     def _of_queue(
-        self, state: ListedQueue, silenced: bool, pause: AuditEntry | None, others: Sequence[Problem]
+        self, state: ListedQueue, bounds: Bounds, silenced: bool, pause: AuditEntry | None, is_broken: bool
     ) -> list[Problem]:
-        """Returns a queue's problems with their causes. Its failures are left out if ``others`` has its schedule as
-        broken. ``silenced`` says that no consumer can be asked, and ``pause`` is the audit entry of the queue's
-        pause."""
+        """Returns a queue's problems with their causes. Its failures are left out if its schedule ``is_broken``.
+        ``silenced`` says that no consumer can be asked, and ``pause`` is the audit entry of the queue's pause."""
         queue, minutes, found = state.queue, self._past.minutes(state.queue), []
-        is_broken = any(each.subject == queue and each.state is CheckState.SCHEDULE_BROKEN for each in others)
-        checked = queue_state.judge(state, self._bounds_of(queue))
+        checked = queue_state.judge(state, bounds)
         if silenced:
             checked = [problem for problem in checked if problem.state is not CheckState.NO_ANSWER]
         for problem in checked:

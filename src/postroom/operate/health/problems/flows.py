@@ -2,7 +2,7 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from postroom.base.formatting import counted, span
@@ -22,7 +22,7 @@ MAX_READ: Final = 2000
 """The number of a queue's waiting flows that are read: those that have waited longest."""
 
 
-def waiting_too_long(broker: Broker, queues: Sequence[str]) -> list[Problem]:
+def waiting_too_long(broker: Broker, queues: Collection[str]) -> list[Problem]:
     """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
     Raises PostroomError."""
     with_flows = [queue for queue in queues if has_flow(queue) or queue + SIGNALS_SUFFIX in queues]

@@ -42,7 +42,7 @@ from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.attempt import values_of
-from postroom.core.queues import registry
+from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
 from postroom.operate.health.bottlenecks import held_back
 from postroom.operate.health.check_texts import occupied_by
@@ -89,7 +89,8 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     assert state.figures is not None
     reports = [report for report in state.reports if not report.stopping]
     keys = [report.busiest for report in reports if report.busiest]
-    fields = [path for queue in registry.queues() if queue.name == state.queue for path in queue.search_by]
+    declared = current().registry.queues.get(state.queue)
+    fields = declared.search_by if declared else ()
     names = [report.commonest_name for report in reports]
     if broker.shows_events:  # elsewhere, looking at events counts as delivering them
         sample = broker.peek(state.queue, KEY_SAMPLE)
