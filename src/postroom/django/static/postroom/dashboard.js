@@ -8,10 +8,12 @@ const live = document.querySelector("[data-live]");
 const every = 1000 * live?.dataset.live;
 const lost = document.querySelector("[data-lost]");
 let timer;
+let latest = 0; // numbers the requests, so that a slow answer cannot replace a newer one
 
 async function refresh() {
   clearTimeout(timer);
   if (document.hidden) return;
+  const request = ++latest;
   try {
     const address = new URL(location.href);
     address.searchParams.set("live", "");
@@ -23,10 +25,12 @@ async function refresh() {
     if (!response.ok) throw new Error(response.status);
     const fresh = document.createElement("div");
     fresh.innerHTML = (await response.json()).html;
+    if (request !== latest) return;
     updateChildren(live, fresh);
     showAgain();
     lost.textContent = "";
   } catch {
+    if (request !== latest) return;
     lost.textContent = "The connection to the web server is lost. These numbers are old.";
   }
   if (!live.querySelector("[data-done]")) timer = setTimeout(refresh, every);
@@ -36,6 +40,18 @@ if (live) {
   document.addEventListener("visibilitychange", refresh);
   timer = setTimeout(refresh, every);
 }
+
+// The list of queues follows what is typed into its search field.
+live?.addEventListener("input", ({ target }) => {
+  if (target.id !== "find-queue") return;
+  const address = new URL(location.href);
+  if (target.value) address.searchParams.set("find", target.value);
+  else address.searchParams.delete("find");
+  history.replaceState(history.state, "", address);
+  latest++;
+  clearTimeout(timer);
+  timer = setTimeout(refresh, 150);
+});
 
 document.addEventListener("keydown", (event) => {
   if (event.key !== "Escape") return;
