@@ -71,11 +71,14 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
         with erasure.place(f"The outbox in {source.name}"):
             stores.outbox(source)
     any_delayed, consumers = broker.delayed() > 0, {}
-    for queue, figures in broker.all_figures(queues).items():
+    all_figures = broker.all_figures(queues)
+    for queue, figures in all_figures.items():
         if isinstance(figures, Figures):
             consumers[queue] = figures.consumers
+            if broker.counts_exactly and not (figures.ready or figures.in_hand or figures.delayed or figures.dead):
+                continue
             with erasure.place(f"The queue {queue}"):
-                stores.queue(queue, figures, any_delayed, queue + SIGNALS_SUFFIX in queues)
+                stores.queue(queue, figures, any_delayed, queue + SIGNALS_SUFFIX in all_figures)
         elif not isinstance(figures, MissingQueue):
             erasure.left.append(f"The queue {queue} could not be searched: {figures}")
     extensions = current().extensions
