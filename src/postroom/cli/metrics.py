@@ -38,7 +38,7 @@ def run(args: Any) -> None:
     from postroom.operate.health.prometheus import PROMETHEUS_CONTENT_TYPE, prometheus_text
 
     finder = ProblemFinder(broker)
-    history = MetricsReader(broker)
+    history = MetricsReader(broker, only_today=True)
     try:
         if args.serve is not None:
             exporter = Exporter(broker, partial(prometheus_text, broker, history, finder))

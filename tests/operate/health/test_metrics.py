@@ -16,7 +16,7 @@ from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.session import Delivery
 from postroom.core.consumer import metrics, metrics_records
 from postroom.errors import NotPublished
-from postroom.operate.health.metrics import Interval, MetricsReader, percentile
+from postroom.operate.health.metrics import ALL_QUEUES, Interval, MetricsReader, percentile
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 
@@ -190,3 +190,57 @@ def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatc
 
     asyncio.run(consume())
     assert sum(record.queues["q"].consumed for record in broker.records) == 3
+
+
+def test_an_executor_of_many_queues_counts_only_for_a_few():
+    collected, served = metrics.Metrics(), tuple(f"job{number}" for number in range(1000))
+    collected.died[served] += 1
+    collected.not_consumed(Delivery("job500", Message(new_id(), b"{}", {}, time.time()), 0, None), "failed")
+    record = collected.take_counts()
+    assert {queue: counts.died for queue, counts in record.queues.items()} == dict.fromkeys(
+        [*served[: metrics.ALWAYS_COUNTED], "job500"], 1
+    )
+
+
+def test_a_large_record_does_not_delay_the_next(monkeypatch):
+    monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
+    broker, collected = Away(), metrics.Metrics()
+    broker.back = True
+
+    async def consume():
+        writing = asyncio.create_task(metrics.MetricsWriter(broker, collected).run())
+        async with asyncio.timeout(PATIENCE):
+            for minute in range(2):
+                collected.minute = 0  # The next minute has begun.
+                for number in range(300):
+                    collected.consumed([Delivery(f"job{number}", Message(new_id(), b"{}", {}, 0.0), 0, None)], 0.1)
+                while len(broker.records) <= minute:
+                    await asyncio.sleep(0.01)
+        writing.cancel()
+
+    asyncio.run(consume())
+    assert [len(record.queues) for record in broker.records] == [300, 300]
+
+
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
+def test_records_with_and_without_timings_add_up(stage, reading):
+    now = time.time()
+    messages = []
+    for age in (7200, 120):
+        for pid in range(3):
+            collected = metrics.Metrics()
+            collected.consumed([Delivery("q", Message(new_id(), b"{}", {}, now), 0, None)] * 2, 0.04)
+            record = msgspec.structs.replace(collected.take_counts(now=now - age), pid=pid, release="v1")
+            if pid == 1:
+                record.timings = {}
+            messages.append(Message(new_id(), msgspec.json.encode(record), {}, now))
+    stage.broker.publish(metrics_records.METRICS, messages, 0, PATIENCE)
+    history = reading()
+    for queue in ("q", ALL_QUEUES):
+        day = Interval.combined(history.last_day(queue))
+        durations = {metrics_records.FINE_BOUNDS[bucket]: events for bucket, events in day.durations.items()}
+        assert (day.consumed, day.starts, durations) == (12, 12, {0.05: 8, 0.1: 4})
+        assert Interval.combined(history.last_hour(queue)).consumed == 6
+        assert [counts.consumed for counts in history.hour_by_consumer([queue]).values()] == [2, 2, 2]
+        (release,) = history.releases(queue)
+        assert (release.consumed, round(release.latest - release.first)) == (12, 7080)

@@ -96,7 +96,7 @@ def charts(
         "marks": _marks([((at - start) / period.interval * width, name) for at, name in releases[-MAX_MARKS:]]),
         "rows": [row for step, waiting, *row in rows if waiting or step.finished or step.failed_or_buried][::-1],
         "problem": history.problem,
-        "reading": not history.wait(0),
+        "reading": not (history.wait(0) if period.name == "day" else history.has_last_hour),
     }
 
 

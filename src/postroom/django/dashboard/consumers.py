@@ -58,7 +58,7 @@ def consumer_rows(queues: Sequence[ListedQueue], history: MetricsReader, counted
         for report in state.reports:
             by_consumer[report.consumer].append(report)
     rows = [_consumer(name, reports) for name, reports in by_consumer.items()]
-    if history.wait(0):
+    if history.has_last_hour:
         hour = {(host, f"pid {pid}"): its for (host, pid), its in history.hour_by_consumer(counted).items()}
         for row in rows:
             row["hour"] = outcome_numbers(hour.get((row["host"], row["process"]), AttemptCounts()))

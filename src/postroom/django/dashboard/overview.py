@@ -44,7 +44,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "find": wanted,
         "found": len(matching),
         "now": [*totals, Number("Workers", count(known), links.to("consumers"))],
-        "hour": hour_numbers(total_activity(groups, history.last_hour) if history.wait(0) else None, "", links),
+        "hour": hour_numbers(total_activity(groups, history.last_hour) if history.has_last_hour else None, "", links),
         "delayed_note": delayed_note(states, snapshot),
         "queues": [
             queue_row(each, worst.get(each.name), snapshot, history, links, has_flows)

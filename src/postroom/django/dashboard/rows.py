@@ -94,7 +94,7 @@ def queue_row(
     now = event_numbers(group, snapshot, links, sleeping)
     now.append(number("Workers", count(consumers), links.to("consumers", queue=queue)))
     now.append(number("Oldest", span(oldest), now[0].address))
-    hour = hour_numbers(activity if history.wait(0) else None, queue, links)
+    hour = hour_numbers(activity if history.has_last_hour else None, queue, links)
     postponed = sum(part.put_off for part in parts)
     return {
         "name": queue,

@@ -8,7 +8,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from copy import copy
 from functools import partial
 from typing import Final, Generic, Self, TypeVar
@@ -30,6 +30,7 @@ from postroom.core.consumer.metrics_records import (
 )
 from postroom.errors import BrokerError
 
+HOUR: Final = 3600
 DAY: Final = 86400
 ALL_QUEUES: Final = ""
 """Stands for all queues together."""
@@ -147,11 +148,13 @@ V = TypeVar("V")
 
 class MetricsReader:
     """Reads what the consumers of ``broker`` report, in a thread of its own, until ``close``. Any thread may call the
-    methods. They return at once; earlier records are all included once ``wait`` returns True."""
+    methods. They return at once; earlier records are all included once ``wait`` returns True.
 
-    def __init__(self, broker: Broker) -> None:
+    With ``only_today`` it reads faster, and has only the counts since midnight and the names of yesterday."""
+
+    def __init__(self, broker: Broker, *, only_today: bool = False) -> None:
         self._lock = new_lock()
-        self._numbers = _Followed(broker, self._lock)
+        self._numbers = _Followed(broker, self._lock, only_today)
         # The thread is native, because under gevent all greenlets would see its event loop.
         self._running = new_lock()
         has_loop = new_lock()
@@ -163,6 +166,11 @@ class MetricsReader:
     def problem(self) -> str:
         """Why nothing can be read now; empty if it can. The numbers stay, and reading goes on by itself."""
         return self._numbers.problem
+
+    @property
+    def has_last_hour(self) -> bool:
+        """Whether the numbers of the last hour are read. They are ready long before those of the day."""
+        return self._numbers.has_last_hour
 
     def wait(self, seconds: float) -> bool:
         """Waits until the records that existed at the start are read. Returns False on a timeout or a ``problem``."""
@@ -205,7 +213,7 @@ class MetricsReader:
         """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 60 buckets of a minute, the oldest first. They
         are not copies, so do not change them."""
         with self._lock:
-            return [step.get(queue, _NOTHING) for step in self._numbers.summary.minutes.latest()]
+            return [step.get(queue, _NOTHING) for step in self._numbers.last_hour.minutes.latest()]
 
     def last_day(self, queue: str) -> list[Interval]:
         """Returns what ``last_hour`` does, in 96 buckets of 15 minutes."""
@@ -216,15 +224,15 @@ class MetricsReader:
         """Returns the highest measured number of ready and prefetched events for each bucket of ``last_hour``, or of
         ``last_day``. It is None where no consumer has measured it."""
         with self._lock:
-            summary = self._numbers.summary
-            return [step.get(queue) for step in (summary.day_backlog if day else summary.hour_backlog).latest()]
+            steps = self._numbers.summary.day_backlog if day else self._numbers.last_hour.hour_backlog
+            return [step.get(queue) for step in steps.latest()]
 
     def hour_by_consumer(self, queues: Iterable[str]) -> dict[ConsumerId, AttemptCounts]:
         """Returns the attempts in these queues, or in ``ALL_QUEUES``, in the last hour, by consumer."""
         found: defaultdict[ConsumerId, AttemptCounts] = defaultdict(AttemptCounts)
         with self._lock:
             for queue in queues:
-                for step in self._numbers.summary.consumers.latest():
+                for step in self._numbers.last_hour.consumers.latest():
                     for consumer, outcomes in step.get(queue, {}).items():
                         found[consumer].add_outcomes(outcomes)
         return dict(found)
@@ -233,7 +241,7 @@ class MetricsReader:
         """Returns how many attempts each queue has had in the last hour."""
         found: defaultdict[str, int] = defaultdict(int)
         with self._lock:
-            for step in self._numbers.summary.minutes.latest():
+            for step in self._numbers.last_hour.minutes.latest():
                 for queue, its in step.items():
                     found[queue] += its.finished + its.failed_or_buried
         return dict(found)
@@ -306,7 +314,8 @@ class _Numbers:
     """The aggregated records of ``metrics.stream``. A day has a row for each consumer, minute and active queue, so
     consecutive records are summed up in a batch before they are added to the buckets."""
 
-    def __init__(self) -> None:
+    def __init__(self, only_today: bool = False) -> None:
+        self._only_today = only_today
         self.minutes = _Steps(60, 60, Interval)
         self.quarters = _Steps(900, 96, Interval)
         self.consumers = _Steps(60, 60, dict[ConsumerId, Outcomes])
@@ -321,7 +330,7 @@ class _Numbers:
 
     def add(self, record: _ReadRecord, published: float) -> None:
         """Adds a record. Most of its numbers appear only after ``flush``."""
-        is_recent = record.at > time.time() - 3600
+        is_recent = record.at > time.time() - HOUR
         step = 60 if is_recent else 900
         # The day is that of the append, so that nothing is added to a day that is over.
         key = _BatchKey(record.at // step * step, published // DAY * DAY, record.release, is_recent)
@@ -330,14 +339,16 @@ class _Numbers:
             self._batch_key = key
         for queue in record.queues:
             self._batch[queue].append(record)
-        self._add_backlog(record, self.day_backlog.at(record.at))
-        if is_recent:
-            self._add_backlog(record, self.hour_backlog.at(record.at))
-            self._add_consumer(record)
         for queue, by_name in record.named.items():
             named = self.named.at(published)[queue]
             for name, outcomes in by_name.items():
                 outcomes_of(named, name).add_outcomes(outcomes)
+        if self._only_today:
+            return
+        self._add_backlog(record, self.day_backlog.at(record.at))
+        if is_recent:
+            self._add_backlog(record, self.hour_backlog.at(record.at))
+            self._add_consumer(record)
 
     def flush(self) -> None:
         """Sums up the batch of records, once for each queue and once for all queues."""
@@ -348,12 +359,17 @@ class _Numbers:
         is_today = self._batch_key.day > time.time() - DAY
         intervals = []
         for queue, records in batch.items():
+            total = of_day[queue]  # Of yesterday, only the names are needed.
+            if self._only_today and not is_today:
+                continue
             counts = _counts_in(records, queue)
-            intervals.append(Interval.of(counts, _timings_in(records, queue, counts)))
-            self._add_interval(queue, intervals[-1], records[0].at, records[-1].at)
-            total = of_day[queue]
-            if is_today:  # of yesterday only the names are needed
+            if is_today:
                 total.add(counts)
+            if not self._only_today:
+                intervals.append(Interval.of(counts, _timings_in(records, queue, counts)))
+                self._add_interval(queue, intervals[-1], records[0].at, records[-1].at)
+        if not intervals:
+            return
         first = min(records[0].at for records in batch.values())
         latest = max(records[-1].at for records in batch.values())
         self._add_interval(ALL_QUEUES, Interval.combined(intervals), first, latest)
@@ -419,11 +435,19 @@ def _timings_in(records: Sequence[_ReadRecord], queue: str, total: Counts) -> Ti
     return timings
 
 
-class _Followed:
-    """Reads the stream's last day, then follows it. ``summary`` is empty until it has caught up."""
+class _CaughtUp(Exception):
+    """Ends the reading of a stream."""
 
-    def __init__(self, broker: Broker, lock: Lock) -> None:
+
+class _Followed:
+    """Reads the stream's last day, then follows it. ``summary`` is empty until it has caught up. Meanwhile,
+    ``last_hour`` has the last hour, which is read first."""
+
+    def __init__(self, broker: Broker, lock: Lock, only_today: bool) -> None:
         self.summary = _Numbers()
+        self.last_hour = self.summary
+        self.has_last_hour = False
+        self._only_today = only_today
         self.complete = False
         self.problem = ""
         self._stream = Stream(broker, METRICS, _ReadRecord)
@@ -431,12 +455,25 @@ class _Followed:
 
     async def run(self) -> None:
         while True:
-            summary = _Numbers()
+            summary = _Numbers(self._only_today)
             try:
+                if not (self.has_last_hour or self._only_today):
+                    await self._read_last_hour()
                 await self._stream.follow(partial(self._add, summary), DAY, partial(self._on_caught_up, summary))
             except BrokerError as error:
                 self.problem = str(error)
                 await asyncio.sleep(RETRY_INTERVAL)
+
+    async def _read_last_hour(self) -> None:
+        def stop() -> None:
+            raise _CaughtUp
+
+        hour = _Numbers()
+        with suppress(_CaughtUp):
+            await self._stream.follow(partial(self._add, hour), HOUR, stop)
+        hour.flush()
+        self.last_hour = hour
+        self.has_last_hour = True
 
     def _add(self, summary: _Numbers, record: Record[_ReadRecord]) -> None:
         if summary is not self.summary:  # Nobody reads it before it has caught up, so pages need not wait for that.
@@ -449,5 +486,7 @@ class _Followed:
     def _on_caught_up(self, summary: _Numbers) -> None:
         summary.flush()
         self.summary = summary
+        self.last_hour = summary
+        self.has_last_hour = True
         self.problem = ""
         self.complete = True
