@@ -96,7 +96,8 @@ def test_its_commands_can_be_pasted(stage: Stage, flags: tuple[str, ...]) -> Non
     opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
     shown = Dashboard(stage, *flags, host=_ipv6())
     assert shown.way_in.startswith(shown.url)
-    with opener.open(shown.way_in, timeout=PATIENCE) as answer:
+    opener.open(shown.way_in, timeout=PATIENCE).close()
+    with opener.open(f"{shown.url}queue/plain/", timeout=PATIENCE) as answer:
         command = " ".join(["postroom worker plain", *flags])
         assert f"<code>{command}</code>" in answer.read().decode()
     assert stage.stop(shown.process) == 0
@@ -136,6 +137,18 @@ def test_results_are_selected_with_the_keyboard(dashboard: Dashboard, page: Page
     assert page.get_by_text("Drop all").is_hidden()
     page.get_by_role("button", name="Drop 1 selected").press("Enter")
     page.get_by_role("heading", name="Drop 1 job?").wait_for()
+
+
+def test_a_queue_is_found_by_typing(dashboard, page):
+    page.goto(f"{dashboard.url}?period=day")
+    assert page.locator("#charts").bounding_box()["y"] < page.locator("#queues").bounding_box()["y"]
+    field = page.get_by_label("Part of a queue's name")
+    field.press_sequentially("unhurr")
+    page.get_by_text("1 found").wait_for()
+    assert page.locator(".queues tbody th > a").all_text_contents() == ["unhurried"]
+    assert page.evaluate("document.activeElement.value") == "unhurr"
+    field.press("Enter")  # The form needs no JavaScript.
+    page.wait_for_url(f"{dashboard.url}?period=day&find=unhurr#queues")
 
 
 def test_the_frame_has_an_icon_and_on_a_phone_one_row_for_its_menu(dashboard: Dashboard, page: Page) -> None:

@@ -14,6 +14,7 @@ from .wire.event import Progress
 from .wire.message import Message
 
 UNKNOWN = "–"  # noqa: RUF001 - a dash, not a minus
+NAMES_SHOWN = 3
 
 
 def first_line(text: str) -> str:
@@ -37,9 +38,9 @@ def counted(number: int, noun: str = "event") -> str:
 
 
 def some_of(names: Sequence[str]) -> str:
-    """Returns the first three names, and how many are left out: ``a, b, c and 297 more``."""
-    shown = ", ".join(names[:3])
-    return f"{shown} and {len(names) - 3:,} more" if len(names) > 3 else shown
+    """Returns the first few names, and how many are left out: ``a, b, c and 297 more``."""
+    shown = ", ".join(names[:NAMES_SHOWN])
+    return f"{shown} and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else shown
 
 
 def count(number: int | None) -> str:

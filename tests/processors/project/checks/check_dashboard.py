@@ -113,7 +113,8 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
     assert postroom.published("orders")  # the transaction of the test counts as committed
     page = text(staff, "/queues/")
     assert "No worker is connected" in page
-    assert "nobody consumes it, 1 event waiting" in page
+    assert re.search(r"nobody consumes \d+ queues \(orders, .*\), 1 event waiting", page)
+    assert "nobody consumes it, 1 event waiting" in text(staff, "/queues/queue/orders/")
     assert "No dead letters." in dead(staff)
 
     def has_the_live_part() -> bool:

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.formatting import counted, some_of
+from postroom.base.formatting import NAMES_SHOWN, counted, some_of
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.policy.error_groups import without_details
 from postroom.base.problem import BACKLOGS, Problem, with_errors
@@ -112,7 +112,7 @@ def _combine(cause: _Cause, members: Sequence[Problem]) -> Problem:
     remedy = worst.remedy
     if cause is _ABSENT_WORKER:
         what = f"nobody consumes {affected}, {counted(count)} waiting"
-        remedy = "postroom worker"
+        remedy = f"postroom worker {' '.join(queues)}" if len(queues) <= NAMES_SHOWN else "postroom worker"
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
     elif state is CheckState.NO_ANSWER:
