@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 import pytest
 from msgspec import structs
 
-from postroom.base.policy.checks import Level
+from postroom.base.policy.checks import Bounds, Level
 from postroom.base.policy.report import WorkerReport
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.memory import MemoryBroker
@@ -34,9 +34,9 @@ def test_one_silent_queue_does_not_hide_the_others() -> None:
     found = {state.queue: state for state in list_queues(Patchy("memory://patchy"), [], []).queues}
     missing, silent, there = found["missing"], found["silent"], found["there"]
     assert there.figures is not None
-    assert _row(missing, None)[-1] == "not made yet"
+    assert _row(missing, None, Bounds())[-1] == "not made yet"
     assert missing.error is None
-    assert _row(silent, None)[-1] == "no answer within 10 seconds"
+    assert _row(silent, None, Bounds())[-1] == "no answer within 10 seconds"
 
 
 def test_a_wrong_name_is_an_error() -> None:
@@ -59,7 +59,7 @@ def test_events_for_a_stream_wait_in_the_outbox() -> None:
         (stream,) = [state for state in listed.queues if state.queue == "live.stream"]
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
-        assert _row(stream, None)[-1] == "a stream"
+        assert _row(stream, None, Bounds())[-1] == "a stream"
         assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).of_queues(listed)]
 
 

@@ -69,7 +69,7 @@ def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Recor
 
 
 def found(monkeypatch: pytest.MonkeyPatch, *problems: Problem) -> None:
-    monkeypatch.setattr("postroom.operate.health.problems.ProblemFinder.find", lambda *_: list(problems))
+    monkeypatch.setattr("postroom.operate.health.problems.ProblemFinder.find_by_queue", lambda *_: list(problems))
 
 
 @pytest.mark.medium
