@@ -81,3 +81,16 @@ def test_a_queue_that_answers_late_is_tried_again_alone(
     assert sorted(ids(consumer.next(late, 3))) == sorted(ids(sent))
     assert "connection to RabbitMQ was lost" not in caplog.text
     assert consumer.bury(held, {}), "the delivery from the other queue is still valid"
+
+
+@pytest.mark.slow
+def test_it_consumes_more_queues_than_a_connection_has_channels(rabbit_node, broker):
+    queues = [new_queue() for _ in range(10)]
+    rabbit_node.evaluate("application:set_env(rabbit, channel_max, 8)")
+    try:
+        with closing(Consumer(broker)) as consumer:
+            for queue in queues:
+                consumer.subscribe(queue, 1)
+            eventually(lambda: broker.consumer_counts(queues) == dict.fromkeys(queues, 1), "all are consumed")
+    finally:
+        rabbit_node.evaluate("application:set_env(rabbit, channel_max, 2047)")

@@ -27,6 +27,7 @@ from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
 from .dropped_letters import DroppedLetters
+from .extra_connections import ExtraConnections
 from .republish import Republisher
 from .rotation import CarefulReader
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, Share
@@ -57,8 +58,7 @@ class RabbitMQSession(Session):
         self._background = BackgroundTasks(loop)
         self._copying = BackgroundTasks(loop)  # see ``count_return``
         self._connection: Connection | None = None
-        self._extra: list[Connection] = []  # for queues that exceed the first connection's channels
-        self._connecting = asyncio.Lock()
+        self._extra = ExtraConnections(name, connect, self._on_extra_lost)
         self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
         self._counting: Channel | None = None
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
@@ -145,9 +145,7 @@ class RabbitMQSession(Session):
     def _lose_all(self) -> None:
         """Aborts the extra connections, and invalidates all subscriptions and their deliveries, after the first
         connection has ended."""
-        for extra in self._extra:
-            extra.abort("the consumer's first connection was lost")
-        self._extra.clear()
+        self._extra.abort("the consumer's first connection was lost")
         for subscription in self._subscriptions.values():
             subscription.lose()
             if isinstance(subscription, Shard):
@@ -171,7 +169,7 @@ class RabbitMQSession(Session):
             closing = [self._loop.create_task(each.close()) for each in self._subscriptions.values()]
             if closing:
                 await asyncio.wait(closing, timeout=2)
-            await asyncio.gather(*(each.close() for each in (self._connection, *self._extra)))
+            await asyncio.gather(*(each.close() for each in (self._connection, *self._extra.opened)))
         await self._republisher.close()
         self._lose_all()
         await self._background.wait(0.5)
@@ -407,7 +405,7 @@ class RabbitMQSession(Session):
             async with self._subscribing if subscription.channel is None else nullcontext():
                 if not connection.alive:
                     raise BrokerError(f"the connection to RabbitMQ is gone: {connection.lost.result()}")
-                subscription_connection = await self._connection_of(subscription, connection)
+                subscription_connection = await self._extra.for_subscription(subscription.position, connection)
                 if fresh and not isinstance(subscription, Shard):
                     await self._ask_paused(subscription, subscription_connection)
                 await subscription.align(subscription_connection)
@@ -437,23 +435,9 @@ class RabbitMQSession(Session):
             with suppress(NotFound):  # an operator has deleted it, and it will be declared again
                 await Browser.on(probe, queue, 1)  # closing requeues any delivery
 
-    async def _connection_of(self, subscription: Subscription, connection: Connection) -> Connection:
-        """Returns the connection for this subscription's channel. Subscriptions may use half of a connection's
-        ``channel_max``. Beyond that they get extra connections, and losing any connection aborts all."""
-        index = subscription.position // max(1, connection.max_channels // 2)
-        if index == 0:
-            return connection
-        async with self._connecting:
-            while len(self._extra) < index:
-                extra = await self._connect(f"{self.name} {len(self._extra) + 2}")
-                extra.isolates_timeouts = True
-                extra.lost.add_done_callback(self._on_extra_lost)
-                self._extra.append(extra)
-        return self._extra[index - 1]
-
-    def _on_extra_lost(self, lost: "asyncio.Future[str]") -> None:
+    def _on_extra_lost(self, why: str) -> None:
         if self._connection is not None:
-            self._connection.abort(lost.result())
+            self._connection.abort(why)
 
     def _try_later(self, subscription: Subscription) -> None:
         """Subscribes again after a backoff, because an operator may be deleting or repairing the queue."""
