@@ -140,14 +140,16 @@ def test_a_lookup_by_id_reads_no_other_event(meter):
 def test_a_lookup_in_the_history_reads_no_other_segment(meter):
     recorded = []
 
-    def record(meter, segments):
+    def record(meter, batches):
+        """Up to 32 segments share a prefix, so each batch is large enough to fill the one in its middle."""
         with closing(connect(meter.url)) as broker:
             store = HistoryStore(broker, HistoryOptions())
-            ids = new_ids(segments * 100)
-            recorded.append(ids[0])
-            attempts = [RecordedAttempt("busy", id, time.time(), 0.5, "consumed") for id in ids]
-            packed = [store.pack(attempts[start : start + 100])[0] for start in range(0, len(ids), 100)]
-            store.append(packed, [GapRow(new_id(), time.time(), time.time(), "", "")])
+            for _ in range(batches):
+                ids = new_ids(70_000)[::100]
+                recorded.append(ids[350])
+                attempts = [RecordedAttempt("busy", id, time.time(), 0.5, "consumed") for id in ids]
+                packed = [store.pack(attempts[start : start + 10])[0] for start in range(0, len(ids), 10)]
+                store.append(packed, [GapRow(new_id(), time.time(), time.time(), "", "")])
 
     def look_up(broker):
         store = HistoryStore(broker, HistoryOptions())
@@ -155,7 +157,7 @@ def test_a_lookup_in_the_history_reads_no_other_segment(meter):
             assert store.last_attempt("busy", id).id == id
         assert store.last_attempt("busy", new_id()) is None
 
-    assert_constant(meter, look_up, record, few=40)
+    assert_constant(meter, look_up, record, few=1)
 
 
 def test_a_look_at_a_queue_reads_no_other_queue(meter):

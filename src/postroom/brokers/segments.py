@@ -20,6 +20,9 @@ BUCKETS: Final = 32
 
 RANGE_LENGTH: Final = 26
 """How many characters of an id count for its range."""
+PREFIX_LENGTHS: Final = (0, 4, 6, 7, 8, 10, 23, 24)
+"""The lengths to which prefixes are cut, because a search reads the index once for each. The first 10 characters of a
+generated id are its time, and the ids of one batch differ only in the last ones."""
 NO_LIMIT: Final = "\x7f" * (RANGE_LENGTH + 1)
 """The upper end of a range that has every id."""
 
@@ -44,7 +47,7 @@ class Segment(Struct, array_like=True, gc=False):
 
     @property
     def prefix(self) -> str:
-        return commonprefix([self.low, self.high])  # noqa: RUF071
+        return prefixes(commonprefix([self.low, self.high]))[-1]  # noqa: RUF071
 
     @property
     def size(self) -> int:
@@ -74,7 +77,7 @@ def range_key(event_id: str) -> str:
 
 def prefixes(key: str) -> list[str]:
     """Returns the prefixes under which the segments with this ``range_key`` may be stored."""
-    return [key[:length] for length in range(len(key) + 1)]
+    return [key[:length] for length in PREFIX_LENGTHS if length <= len(key)]
 
 
 class SegmentTables(Protocol):
