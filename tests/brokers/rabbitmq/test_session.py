@@ -26,7 +26,6 @@ def consumer(broker):
         yield consumer
 
 
-@pytest.mark.medium
 def test_it_subscribes_to_a_few_queues_at_a_time(broker, consumer, monkeypatch):
     declare_queue = topology.declare_queue
     declaring = set()

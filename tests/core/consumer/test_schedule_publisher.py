@@ -2,15 +2,16 @@
 
 import asyncio
 import json
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 from postroom.base.schedules.schedule_times import Schedule
 from postroom.brokers.memory import MemoryBroker
+from postroom.brokers.typed_stream import Stream
 from postroom.core.consumer import wall_clock
-from postroom.core.consumer.schedule_publisher import ScheduledQueue
+from postroom.core.consumer.schedule_publisher import Kind, Record, ScheduledQueue, stream_of
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
 
@@ -122,15 +123,22 @@ class Counting(MemoryBroker):
 def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
     monkeypatch.setattr(wall_clock, "MAX_SLEEP", 0.001)
     broker = Counting("memory://not-due")
+    schedule = Schedule(seconds=3650 * 86400)
+    # Another consumer has published the latest event, so this one stands by.
+    stream = Stream(broker, stream_of("rare"), Record)
+    now = datetime.now(UTC)
+    stream.append(Record(Kind.BEGIN, str(schedule), now - timedelta(days=365)), PATIENCE)
+    claim = stream.append(Record(Kind.CLAIM, str(schedule), now), PATIENCE)
+    stream.append(Record(Kind.DONE, str(schedule), now, of=claim), PATIENCE)
 
     async def wait_beside_a_frequent_schedule():
-        yearly = ScheduledQueue(broker, "yearly", Schedule(seconds=365 * 86400))
-        running = asyncio.create_task(yearly.run())
+        rare = ScheduledQueue(broker, "rare", schedule)
+        running = asyncio.create_task(rare.run())
         async with asyncio.timeout(PATIENCE):
-            while not yearly.has_caught_up:
+            while not rare.has_caught_up:
                 await asyncio.sleep(0.01)
         before = broker.reads
-        await _publish_with(MemoryBroker("memory://frequent"), Schedule(seconds=0.05))
+        await _publish_with(MemoryBroker("memory://frequent"), Schedule(seconds=0.1))
         running.cancel()
         return broker.reads - before
 
