@@ -1,49 +1,58 @@
 """Says which of a consumer's queues have work, so that its loops skip the others."""
 
 import time
-from typing import TYPE_CHECKING
+from typing import Generic, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from .queue_state import QueueState
+from .suspects import Suspects
+from .waiting_events import WaitingEvents
 
 
-class ActiveQueues:
+class LocalQueue(Protocol):
+    """The part of a ``QueueState`` that says whether it has work."""
+
+    name: str
+    waiting: WaitingEvents
+    suspects: Suspects
+    active_since: float
+
+
+Q = TypeVar("Q", bound=LocalQueue)
+
+
+class ActiveQueues(Generic[Q]):
     """The queues that have had events or changes recently. A consumer may serve a thousand queues, most of which are
-    empty. A queue adds itself, and ``Status`` removes it when it has nothing to report."""
+    empty. ``Status`` removes a queue when it has found it empty."""
 
     def __init__(self) -> None:
-        self._queues: dict[str, QueueState] = {}
-        self._with_waiting: dict[str, QueueState] = {}
-        self._with_suspects: dict[str, QueueState] = {}
+        self._queues: dict[str, Q] = {}
+        self._with_waiting: dict[str, Q] = {}
+        self._with_suspects: dict[str, Q] = {}
 
-    def add(self, queue: "QueueState") -> None:
+    def add(self, queue: Q) -> None:
         if queue.name not in self._queues:
             self._queues[queue.name] = queue
             queue.active_since = time.monotonic()
 
-    def add_with_waiting(self, queue: "QueueState") -> None:
+    def add_with_waiting(self, queue: Q) -> None:
         self.add(queue)
         self._with_waiting[queue.name] = queue
 
-    def add_with_suspects(self, queue: "QueueState") -> None:
+    def add_with_suspects(self, queue: Q) -> None:
         self.add(queue)
         self._with_suspects[queue.name] = queue
 
-    def remove(self, queue: "QueueState") -> None:
+    def remove(self, queue: Q) -> None:
         del self._queues[queue.name]
 
-    def __contains__(self, queue: "QueueState") -> bool:
-        return queue.name in self._queues
-
-    def all(self) -> "list[QueueState]":
+    def all(self) -> list[Q]:
         return list(self._queues.values())
 
-    def with_waiting(self) -> "list[QueueState]":
+    def with_waiting(self) -> list[Q]:
         """Returns the queues whose events wait for an executor."""
         self._with_waiting = {name: queue for name, queue in self._with_waiting.items() if queue.waiting}
         return list(self._with_waiting.values())
 
-    def with_suspects(self) -> "list[QueueState]":
+    def with_suspects(self) -> list[Q]:
         """Returns the queues whose suspects wait for the quarantine, or are about to."""
         self._with_suspects = {name: queue for name, queue in self._with_suspects.items() if queue.suspects.any}
         return list(self._with_suspects.values())

@@ -56,7 +56,7 @@ class Deliveries:
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.queues: dict[str, QueueState] = {}
-        self.active = ActiveQueues()
+        self.active = ActiveQueues[QueueState]()
         self.arrivals: set[str] = set()  # the queues that have delivered since the watchdog's last check
         self.log = log
         self.in_flight = InFlight()

@@ -48,7 +48,7 @@ class Dispatcher:
         self,
         size: PoolSize,
         queues: list[QueueState],
-        active: ActiveQueues,
+        active: ActiveQueues[QueueState],
         executors: Executors,
         run: Run,
         later: Callable[[QueueState, float], None],

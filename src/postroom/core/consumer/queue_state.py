@@ -43,7 +43,7 @@ class QueueState:
     def __init__(
         self,
         declaration: QueueDeclaration,
-        active: ActiveQueues,
+        active: "ActiveQueues[QueueState]",
         origin: Origin,
         since: float,
         order: KeyOrder | None = None,
