@@ -38,6 +38,7 @@ from .executors import Executors
 from .health import Health
 from .log import Log, name
 from .metrics import MetricsWriter
+from .metrics_backlog import FEW_QUEUES
 from .other_projects import look_for_other_projects
 from .placement import Placement
 from .schedule_publisher import Schedules
@@ -180,11 +181,18 @@ class Consumer:
         self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(deliveries, stop.give_up)
-        self._metrics = MetricsWriter(self._broker, consumer_log.metrics, lambda: self._reports(deliveries.queues))
+        self._metrics = MetricsWriter(self._broker, consumer_log.metrics, self._reports_for_metrics)
         self._status = Status(deliveries, executors, self._watchdog, own_name, declared.project)
 
     def _reports(self, queues: Collection[str]) -> list[WorkerReport]:
         return self._status.reports(queues)
+
+    def _reports_for_metrics(self) -> list[WorkerReport]:
+        """Returns the reports of the queues that have work or have had attempts, or of all if they are few."""
+        if len(self._deliveries.queues) <= FEW_QUEUES:
+            return self._reports(self._deliveries.queues)
+        active = {queue.name for queue in self._deliveries.active.all()}
+        return self._reports(sorted(active.union(self._log.metrics.counts)))
 
     async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
         """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""
