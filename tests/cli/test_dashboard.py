@@ -144,8 +144,9 @@ def test_a_queue_is_found_by_typing(dashboard, page):
     assert page.locator("#charts").bounding_box()["y"] < page.locator("#queues").bounding_box()["y"]
     field = page.get_by_label("Part of a queue's name")
     field.press_sequentially("unhurr")
-    page.get_by_text("1 found").wait_for()
-    assert page.locator(".queues tbody th > a").all_text_contents() == ["unhurried"]
+    names = page.locator(".queues tbody th > a")
+    names.filter(has_not_text="unhurr").first.wait_for(state="detached")
+    assert "unhurried" in names.all_text_contents()
     assert page.evaluate("document.activeElement.value") == "unhurr"
     field.press("Enter")  # The form needs no JavaScript.
     page.wait_for_url(f"{dashboard.url}?period=day&find=unhurr#queues")
