@@ -27,6 +27,11 @@ LOADS = {"waits": "a job that waits 1 s", "awaits": "a job that awaits 1 s", "co
 TUNED_SYSTEMS = {"Postroom": "postroom", "Celery, tuned": "celery tuned", "Dramatiq, tuned": "dramatiq tuned"}
 TUNED_LOADS = {"waits": LOADS["waits"], "brief": "a job that waits 50 ms", "computes": LOADS["computes"]}
 
+BASE = "100 jobs, 2 workers"
+FLEET = "100 jobs, 20 workers"
+LARGE = "1,000 jobs, 2 workers"
+IDLE_WORKER = f"capacity/{LARGE}/idle minute of a worker"
+
 ROWS: dict[str, dict[str, tuple[str, str]]] = {
     "defaults": {
         **{
@@ -91,6 +96,16 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "enqueued one by one, 1 consumer: CPU time for a job": ("trickle/1/cpu_us", "{:,.0f} µs"),
         "enqueued one by one, 32 consumers: CPU time for a job": ("trickle/32/cpu_us", "{:,.0f} µs"),
         "enqueued one by one, 1 consumer: WAL for a job": ("trickle/1/wal", "{:,.0f} bytes"),
+    },
+    "growth": {
+        "an idle worker: statements a minute": (f"{IDLE_WORKER}/statements", "{:,.0f}"),
+        "an idle worker: the server's CPU time a minute": (f"{IDLE_WORKER}/server_ms", "{:,.0f} ms"),
+        "an enqueue beside 2 idle workers: the server's CPU time": (f"costs/{BASE}/enqueue/server_ms", MILLISECONDS),
+        "an enqueue beside 20 idle workers: the same": (f"costs/{FLEET}/enqueue/server_ms", MILLISECONDS),
+        "`status` of a running job: the same": (f"costs/{BASE}/status_running/server_ms", MILLISECONDS),
+        "the overview with 1,000 jobs: CPU time of all processes": (f"costs/{LARGE}/overview/cpu_ms", "{:,.0f} ms"),
+        "connections of a worker after its jobs": (f"capacity/{FLEET}/after jobs/worker_connections", "{:.0f}"),
+        "connections of a web process, at most": (f"capacity/{FLEET}/after enqueue/web_connections", "{:.0f}"),
     },
     "live": {
         "messages to 2,000 browsers": ("broadcast_messages_per_second", PER_SECOND),

@@ -45,6 +45,9 @@ CONSTANT = 1.5
 LINEAR = 12.0
 GROWING_ANSWERS = {"jobs": ("check", "overview"), "workers": ("idle", "check", "overview")}
 
+NOTIFYING = ("job", "enqueue", "status_running")
+"""These send a NOTIFY, at which PostgreSQL wakes every listener. So their CPU time may grow with the workers."""
+
 FLOORS = {"statements": 2, "buffers": 50, "steps": 500, "cpu_ms": 2}
 """The floors for one call."""
 LONG_FLOORS = {"statements": 50, "buffers": 1000, "steps": 10_000, "cpu_ms": 100}
@@ -53,6 +56,8 @@ LONG_FLOORS = {"statements": 50, "buffers": 1000, "steps": 10_000, "cpu_ms": 100
 LOOKUPS = ("status_waiting", "status_delayed", "status_running", "status_kept", "status_ended", "result", "cancel")
 AT_ONCE = 4
 """The number of installations that prepare themselves at the same time."""
+WARM_UPS = 4
+"""Further warm-ups with jobs, so that each of 20 workers has planned its statements."""
 BATCHES = 5
 BATCH_SIZE = 50
 BATCH_SECONDS = 0.15
@@ -151,6 +156,8 @@ class Survey:
         self._idle()
         self._note_footprints("idle")
         batches = 1 if self._short else BATCHES
+        for _ in range(1 if self._short else WARM_UPS):
+            self._warm_up("job", 50)
         self._measure("job", batches, BATCH_SIZE, warm_up=50)
         self._note_footprints("after jobs")
         with ThreadPoolExecutor(AT_ONCE) as pool:
@@ -186,8 +193,7 @@ class Survey:
     def _measure(self, operation: str, batches: int, calls: int, warm_up: int = 8, interval: float = 0.0) -> None:
         """The calls of the warm-up connect, start executors, and let PostgreSQL choose the plans that it keeps.
         ``interval`` is the least time between two batches of one installation."""
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            costs = list(pool.map(lambda site: self._batch(site, operation, warm_up, 1.5), self._installations))
+        costs = self._warm_up(operation, warm_up)
         remaining = [site for site, cost in zip(self._installations, costs, strict=True) if cost is not None]
         found: dict[Size, list[Figures]] = {site.size: [] for site in remaining}
         spent = dict.fromkeys(found, 0.0)
@@ -207,6 +213,10 @@ class Survey:
             if costs:
                 self.costs[size][operation] = _medians(costs)
         progress(f"measured: {operation}")
+
+    def _warm_up(self, operation: str, calls: int) -> list[Figures | None]:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            return list(pool.map(lambda site: self._batch(site, operation, calls, 1.5), self._installations))
 
     def _batch(self, site: Installation, operation: str, most: int, seconds: float) -> Figures | None:
         """Returns the cost of one call, or None if a call has failed."""
@@ -251,11 +261,13 @@ def _compare(result: Result, row: str, small: dict[str, Figures], large: dict[st
     for operation in small:
         if operation not in large:
             continue  # it is among the failures
-        bound = LINEAR if operation in GROWING_ANSWERS.get(row, ()) else CONSTANT
+        grows = operation in GROWING_ANSWERS.get(row, ())
+        wakes_all = row == "workers" and operation in NOTIFYING and "server_ms" in small[operation]
         floors = LONG_FLOORS if operation in ("idle", "check", "overview") else FLOORS
         cells = []
         for name, floor in floors.items():
             if name in small[operation]:
+                bound = LINEAR if grows or (wakes_all and name == "cpu_ms") else CONSTANT
                 ratio = max(large[operation][name], floor) / max(small[operation][name], floor)
                 result.at_most(f"{row}/{operation}/{name}", ratio, bound)
                 mark = "!" if ratio > bound else " "

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.formatting import some_of
 from postroom.base.policy.report import WorkerReport
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.startup import PoolFlags
@@ -53,6 +54,7 @@ log = logging.getLogger("postroom")
 
 SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
 CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted workers can clean up
+MAX_LOGGED_QUEUES: Final = 50
 UPDATED: Final = (
     "Postroom itself has been updated, so no executor can start here any more: this consumer ends with status 1, for"
     " its supervisor to start the new version"
@@ -221,7 +223,7 @@ class Consumer:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
         if self._declared.broker_warning:
             log.error("%s", self._declared.broker_warning)
-        log.info("%s: consuming %s", self._broker.url, ", ".join(sorted(self._deliveries.queues)))
+        log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._deliveries.queues), MAX_LOGGED_QUEUES))
         if self._options.queues == "shared" and len(self._served) < len(self._declared.queues):
             dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
             log.info("left to a process_queue of their own, as they are dedicated: %s", dedicated)
