@@ -12,7 +12,7 @@ decide no ratio. On SQLite, the CPU times include the counting.
 
 Two more rows run on every broker, and need an idle machine:
 
-- ``spread``: a new worker drains a backlog over 300 jobs, and one over 30.
+- ``spread``: a new worker drains a backlog of 50,000 over 300 jobs, and one over 30.
 - ``rates``: enqueueing and draining, in turns with release 0.5.0.
 
 To measure another checkout, name its folder ``src`` in PYTHONPATH.
@@ -30,7 +30,14 @@ from pathlib import Path
 from statistics import median_low
 
 from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
-from benchmarks.speed.growth_installation import Application, Installation, OperationFailed, Size, installation
+from benchmarks.speed.growth_installation import (
+    MAX_BACKLOG,
+    Application,
+    Installation,
+    OperationFailed,
+    Size,
+    installation,
+)
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, scene
@@ -277,7 +284,7 @@ def _compare(result: Result, row: str, small: dict[str, Figures], large: dict[st
 
 def _spread(result: Result, broker: str, short: bool) -> None:
     few, many = (3, 30) if short else (30, 300)
-    found = _backlogs(broker, short, 1, {"few": (few, PRODUCT), "many": (many, PRODUCT)})
+    found = _backlogs(broker, short, 1, MAX_BACKLOG, {"few": (few, PRODUCT), "many": (many, PRODUCT)})
     result.note(spread={name: figures["drain"] for name, figures in found.items()})
     result.at_least("spread/many_to_few", found.ratio("many", "few", "drain"), 0.7)
 
@@ -287,13 +294,13 @@ def _rates(result: Result, broker: str, short: bool) -> None:
         archive = subprocess.run(["git", "archive", RELEASE, "src"], cwd=ROOT, capture_output=True, check=True)
         subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
         contenders = {"this": (1, PRODUCT), "release": (1, Path(folder, "src"))}
-        found = _backlogs(broker, short, 20 if short else 500, contenders)
+        found = _backlogs(broker, short, 20 if short else 500, 20_000, contenders)
     result.note(rates=dict(found))
     for figure in ("enqueue", "enqueue_many", "drain"):
         result.at_least(f"rates/{figure}_to_release", found.ratio("this", "release", figure), 0.85)
 
 
-def _backlogs(broker: str, short: bool, singly: int, contenders: dict[str, tuple[int, Path]]) -> Rounds:
+def _backlogs(broker: str, short: bool, singly: int, total: int, contenders: dict[str, tuple[int, Path]]) -> Rounds:
     """Measures applications in turns. Each contender has a number of jobs, and the folder of its Postroom."""
     with ExitStack() as stack:
         where = stack.enter_context(RabbitNode()) if broker == "rabbitmq" else broker
@@ -302,7 +309,7 @@ def _backlogs(broker: str, short: bool, singly: int, contenders: dict[str, tuple
             application = Application(stack.enter_context(scene(where)), jobs, str(product))
             if not short:
                 _backlog(application, 1, 2 + jobs)  # creates the queues, and compiles the modules
-            measures[name] = partial(_backlog, application, singly, 300 if short else 20_000)
+            measures[name] = partial(_backlog, application, singly, 300 if short else total)
         return rounds(measures, 1 if short else 9, 30)[1]
 
 

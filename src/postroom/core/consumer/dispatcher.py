@@ -12,9 +12,11 @@ The pool's size says how many slots are free, and where. If queues compete for t
 import heapq
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import count, islice
 from operator import attrgetter
+from typing import Final
 
 from msgspec import Struct
 
@@ -24,6 +26,11 @@ from .executors import Executors
 from .in_flight import InFlightEvent
 from .queue_state import QueueState
 from .sizing.size import PoolSize
+
+SHORTLIST: Final = 8
+RANKING_INTERVAL: Final = 0.05
+"""If more than twice so many queues compete, all are ranked only once in this many seconds. In between, free slots go
+to the first few that have not had their turn since, and to queues that have just begun to wait."""
 
 Run = Callable[[ExecutorProcess, QueueState, list[InFlightEvent], int], None]
 """Sends events to an executor, with the number of slots that their queue then holds there."""
@@ -65,6 +72,10 @@ class Dispatcher:
         self._clock = 0.0  # an idle queue saves up no time: its count begins here again
         self._turn = dict.fromkeys(self._competing, 0)
         self._turns = count(1)
+        self._ranking: deque[QueueState] = deque()  # those that have not had their turn since, the next first
+        self._ranked: set[QueueState] = set()
+        self._ranked_at_turn = 0
+        self._ranked_until = 0.0
 
     def feed(self) -> None:
         """Sends waiting events to the executors that have room, and shares the slots fairly among competing
@@ -78,6 +89,8 @@ class Dispatcher:
                 self._send_all(queue)
         if len(competing) == 1:
             self._send_all(competing[0])
+        elif len(competing) > 2 * SHORTLIST:
+            self._share(self._shortlist(competing))
         elif competing:
             self._share(competing)
 
@@ -95,6 +108,26 @@ class Dispatcher:
 
     def _wants_slot(self, queue: QueueState) -> bool:
         return self._size.held(queue) < self._size.bounds(queue).total
+
+    def _shortlist(self, queues: list[QueueState]) -> list[QueueState]:
+        """Returns those of many competing queues that take part in this round."""
+        now = time.monotonic()
+        ranking = self._ranking
+        while ranking and not self._awaits_turn(ranking[0]):
+            ranking.popleft()
+        if now >= self._ranked_until or not ranking:
+            self._ranking = deque(sorted(queues, key=self._rank))
+            self._ranked = set(queues)
+            self._ranked_at_turn = next(self._turns)
+            self._ranked_until = now + RANKING_INTERVAL
+            return queues
+        self._later(queues[0], self._ranked_until - now)  # A slot may be free that only another queue can use.
+        first = set(islice(filter(self._awaits_turn, ranking), SHORTLIST))
+        holding = {name for executor in self._executors.all for name in executor.workload.slots}
+        return [queue for queue in queues if queue in first or queue not in self._ranked or queue.name in holding]
+
+    def _awaits_turn(self, queue: QueueState) -> bool:
+        return bool(queue.waiting) and self._turn[queue.name] < self._ranked_at_turn
 
     def _share(self, queues: list[QueueState]) -> None:
         """Gives the free slots to these competing queues one at a time, each to the queue that holds the fewest.
