@@ -36,7 +36,7 @@ _INDEXES: Final = {suffix: index for index, suffix in enumerate(("", *SUFFIXES))
 
 def lane_of(queue: str, headers: Headers) -> str:
     """Returns the lane for a new event with these headers."""
-    if not headers:
+    if h.are_usual(headers):
         return queue
     shard = h.shard(headers, SHARDS)
     lane = queue if shard is None else f"{queue}#{shard}"

@@ -3,9 +3,10 @@
 import sqlite3
 import time
 from contextlib import suppress
+from operator import attrgetter
 
 from postroom.base.system.threads import ServiceThread
-from postroom.base.wire.headers import key, urgent
+from postroom.base.wire.headers import are_usual, key, urgent
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
@@ -116,7 +117,8 @@ class Publisher(TablePublisher):
         numbers[call.queue] = number
         now = time.time()
         delayed = (READY, None, None) if call.due is None else (DELAYED, now + call.due - time.monotonic(), now)
-        others = [each for each in call.messages if not (each.headers and urgent(each.headers))]
+        is_plain = all(map(are_usual, map(attrgetter("headers"), call.messages)))
+        others = call.messages if is_plain else [each for each in call.messages if not urgent(each.headers)]
         if len(others) < len(call.messages):
             connection.executemany(
                 _INSERT_URGENT,
@@ -131,7 +133,13 @@ class Publisher(TablePublisher):
             messages = others[start : start + INSERT_BATCH_SIZE]
             for message in messages:
                 headers = encoded(message.headers)
-                values += (message.published, message.id, headers, message.body, headers and key(message.headers))
+                values += (
+                    message.published,
+                    message.id,
+                    headers,
+                    message.body,
+                    None if is_plain else key(message.headers),
+                )
             connection.execute(_INSERT[len(messages)], values)
         return len(others) < len(call.messages)
 

@@ -23,6 +23,8 @@ def encoded(headers: Headers) -> str | None:
     """Returns the value for the column ``headers``: JSON in ASCII, which a database of any encoding can store."""
     if not headers:
         return None
+    if len(headers) == 1 and headers.get(CALL) is True:
+        return _ONLY_CALL
     try:
         return msgspec.json.encode(headers).decode("ascii")
     except UnicodeError:
