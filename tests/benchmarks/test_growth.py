@@ -2,11 +2,12 @@
 
 import pytest
 
-from benchmarks.speed import growth
-
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("own_registry")
 def test_every_operation_is_answered_and_counted():
+    from benchmarks.speed import growth  # It declares a queue.
+
     figures = growth.run("sqlite", short=True, row="dead").figures
     assert figures["failures"] == []
     for costs in figures["costs"].values():

@@ -7,7 +7,7 @@ from postroom.brokers.postgresql import schema
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import ids, messages
 
-pytestmark = [pytest.mark.postgres, pytest.mark.medium]
+pytestmark = pytest.mark.postgres
 
 
 def downgrade(site):
