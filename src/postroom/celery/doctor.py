@@ -15,6 +15,7 @@ from kombu.utils.imports import symbol_by_name
 
 from postroom.base.finding import Finding
 from postroom.base.formatting import counted
+from postroom.base.system.libraries import imported
 from postroom.base.url import masked
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.extend import Broker, Extension, Figures, assignments, current
@@ -125,7 +126,7 @@ def _started_steps(app: Celery, kind: str) -> Iterator[str]:
 
 
 def _control_commands() -> list[str]:
-    control = sys.modules.get("celery.worker.control")  # an application must import it to add a command
+    control = imported("celery.worker.control")  # an application must import it to add a command
     commands = {} if control is None else control.Panel.data
     return [name for name, function in commands.items() if not function.__module__.startswith("celery.")]
 

@@ -4,12 +4,12 @@ All rows have the queue name ``celery-results``, which is no real queue. The col
 """
 
 import hashlib
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.system.libraries import imported
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import broker, running
 from postroom.extensions.results.results import results
@@ -78,7 +78,7 @@ def _in_application(statement: str, values: tuple[object, ...], changes: bool) -
     """Runs a statement in the application's database, on another thread if an event loop runs on this one. Celery
     lets async code block, but Django does not."""
     run = partial(results(CELERY_RESULTS).table, statement, values, changes)
-    asyncio = sys.modules.get("asyncio")
+    asyncio = imported("asyncio")
     if asyncio is None or asyncio._get_running_loop() is None:
         return run()
     with ThreadPoolExecutor(1) as thread:

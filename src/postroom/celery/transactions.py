@@ -1,9 +1,9 @@
 """Sends a task through the transaction of Django or SQLAlchemy, and remembers its body until the commit."""
 
-import sys
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from postroom.base.system.libraries import imported
 from postroom.base.wire.message import Message
 from postroom.extend import Uncommitted, current, send_messages, uncommitted
 
@@ -39,5 +39,5 @@ def _send_in_django(queue: str, event: Message, delay: float) -> None:
 
 
 def _is_django() -> bool:
-    module = sys.modules.get("postroom.django.apps")
+    module = imported("postroom.django.apps")
     return module is not None and isinstance(current().database, module.DjangoDatabase)

@@ -16,6 +16,7 @@ from traceback import walk_stack
 from django.apps import apps
 from django.conf import settings
 
+from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 
 VARIABLE = "POSTROOM_MANAGE"
@@ -30,7 +31,7 @@ repeats = False
 
 def words() -> list[str]:
     """Returns the running management command's argv. Empty if there is none, as in a web server or an executor."""
-    management = sys.modules.get("django.core.management")
+    management = imported("django.core.management")
     if management is None:
         return []
     # Taken from the running ManagementUtility, because sys.argv may belong to another program.

@@ -4,9 +4,10 @@ one.
 This module is not part of that app, because it has to work exactly when the app is missing.
 """
 
-import sys
+from importlib import import_module
 
 from postroom.base.settings import Settings
+from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 from postroom.extend import Broker, Extension
 
@@ -17,12 +18,12 @@ class DjangoGuard(Extension):
     def on_connect(self, settings: Settings, broker: Broker) -> None:
         """Raises SettingsError if a test would use the real broker, or if ``postroom.django`` is not installed
         although the project has the setting ``POSTROOM`` or would use the default broker."""
-        apps = getattr(sys.modules["django.apps"], "apps", None)
+        apps = getattr(imported("django.apps"), "apps", None)
         if apps is None or not apps.ready:
             return
         source = settings.sources["broker"]
         if not apps.is_installed("postroom.django"):
-            if source == "default" or hasattr(sys.modules["django.conf"].settings, "POSTROOM"):
+            if source == "default" or hasattr(import_module("django.conf").settings, "POSTROOM"):
                 raise SettingsError(
                     '"postroom.django" is not in INSTALLED_APPS: add it, or the setting POSTROOM and your '
                     "transactions would count for nothing"
@@ -50,4 +51,4 @@ def in_a_test() -> bool:
 
 def in_test_environment() -> bool:
     """Returns whether this process is between Django's ``setup_test_environment`` and its teardown."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    return hasattr(getattr(imported("django.test.utils"), "_TestState", None), "saved_data")

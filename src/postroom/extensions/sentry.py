@@ -1,7 +1,6 @@
 """Reports events that have failed for good to Sentry, if the application has initialised its SDK."""
 
 import logging
-import sys
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,6 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
+from postroom.base.system.libraries import imported
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.extend import Ending, Extension, Interest, find_queue
@@ -103,5 +103,5 @@ def _is_captured(error: BaseException) -> bool:
 
 def _initialised_sdk() -> Any:
     """Returns the SDK, or None if the application has not initialised it. Version 1 of the SDK is not supported."""
-    sdk: Any = sys.modules.get("sentry_sdk")
+    sdk = imported("sentry_sdk")
     return sdk if hasattr(sdk, "is_initialized") and sdk.is_initialized() else None

@@ -2,11 +2,11 @@
 application. Nothing is imported or started before the first request."""
 
 import inspect
-import sys
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
+from postroom.base.system.libraries import imported
 from postroom.errors import PostroomError
 
 from .dashboard import Dashboard
@@ -107,4 +107,4 @@ def _mount(app: Any, routes: Sequence[Route]) -> Any:
 
 def _is(app: object, module: str, name: str) -> bool:
     """Returns whether ``app`` is an instance of this class, without importing the class."""
-    return isinstance(app, getattr(sys.modules.get(module), name, ()))
+    return isinstance(app, getattr(imported(module), name, ()))

@@ -2,7 +2,6 @@
 
 import asyncio
 import inspect
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -13,6 +12,8 @@ from starlette import requests, responses
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.types import ASGIApp, Receive, Scope, Send
+
+from postroom.base.system.libraries import imported
 
 from .route import MAX_BODY, METHODS, Request, Response, Route
 
@@ -39,7 +40,7 @@ def _add(app: Starlette, route: Route) -> None:
     """Adds the route's paths to the application. They are routes instead of a ``Mount``, so that FastAPI resolves
     ``user`` as a dependency, with the application's overrides."""
     paths = [f"{route.prefix}/{route.path}"] if route.path else [f"{route.prefix}/{{below:path}}", route.prefix]
-    fastapi = sys.modules.get("fastapi")
+    fastapi = imported("fastapi")
     for path in filter(None, paths):
         if route.user is not None and fastapi is not None and isinstance(app, fastapi.FastAPI):
             now, dependency = fastapi.Depends(_now), fastapi.Depends(route.user)

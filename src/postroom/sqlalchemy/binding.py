@@ -1,10 +1,10 @@
 """The application's engines and session factories, as they were passed to ``bind``."""
 
 import os
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +14,7 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.databases.tables import OUTBOX
+from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 from postroom.extend import current, settings
 
@@ -215,7 +216,7 @@ class Binding:
     def _blocking_bind(self) -> Any:
         if self.flask_db is None:
             return _bind_of(self._sync)
-        by_app, flask = engines_by_app(self._sync), sys.modules["flask"]
+        by_app, flask = engines_by_app(self._sync), import_module("flask")
         here = flask.current_app._get_current_object() if flask.has_app_context() else None
         for app in (here, self._app, *reversed(list(by_app))):
             if app is not None and None in by_app.get(app, ()):
@@ -241,12 +242,12 @@ def _dispose_too(engine: Engine, process: int, _: Engine) -> None:
 
 
 def _is_async(source: object, *classes: str) -> bool:
-    module = sys.modules.get("sqlalchemy.ext.asyncio")
+    module = imported("sqlalchemy.ext.asyncio")
     return module is not None and isinstance(source, tuple(getattr(module, name) for name in classes))
 
 
 def _is_flask(source: object) -> bool:
-    module = sys.modules.get("flask_sqlalchemy")
+    module = imported("flask_sqlalchemy")
     return module is not None and isinstance(source, module.SQLAlchemy)
 
 

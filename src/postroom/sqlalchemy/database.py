@@ -13,6 +13,7 @@ from postroom.alembic import ignore_tables
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
+from postroom.base.system.libraries import imported
 from postroom.base.system.windows import register_at_fork
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
@@ -71,7 +72,7 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     if runtime.database is not None and not isinstance(runtime.database, SQLAlchemyDatabase):
         raise SettingsError("bind() is for programs without Django: here, pass the session as connection=")
     binding = Binding([source] if other is None else [source, other], app)
-    if (flask := sys.modules.get("flask")) is not None:
+    if (flask := imported("flask")) is not None:
         on_flask.follow_requests(flask)
     if app is not None and not (flask is not None and isinstance(app, flask.Flask)):
         on_starlette.follow_requests(app)

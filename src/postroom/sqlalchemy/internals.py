@@ -16,6 +16,8 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.session import _sessions
 from sqlalchemy.util import concurrency
 
+from postroom.base.system.libraries import imported
+
 T = TypeVar("T")
 
 Around = Callable[[Session, Callable[[], None]], None]
@@ -102,7 +104,7 @@ def new_greenlet(act: Callable[[], Any]) -> Any:
     run a blocking worker on its thread and only the statements on the loop, whereas ``run_sync`` runs both there."""
     from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
-    if (older := sys.modules.get("sqlalchemy.util._concurrency_py3k")) is not None:
+    if (older := imported("sqlalchemy.util._concurrency_py3k")) is not None:
         return older._AsyncIoGreenlet(act, getcurrent())  # early releases of 2.0 accept only their own class
     return type("Caller", (greenlet,), {"__sqlalchemy_greenlet_provider__": True})(act)
 

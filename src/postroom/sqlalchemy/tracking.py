@@ -1,6 +1,5 @@
 """Follows the life of every session, from the first call of ``bind`` on."""
 
-import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Final
@@ -8,6 +7,7 @@ from typing import Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
+from postroom.base.system.libraries import imported
 from postroom.extend import wake_after_session
 
 from . import event_sessions, held, internals
@@ -24,7 +24,7 @@ def track_sessions() -> None:
     """Installs the wrappers and listeners that track the use, writes, commit, rollback and close of every session. It
     is idempotent."""
     internals.wrap_sessions(_create, _roll_back, _close)
-    if (module := sys.modules.get("sqlalchemy.ext.asyncio")) is not None:
+    if (module := imported("sqlalchemy.ext.asyncio")) is not None:
         internals.wrap_async_sessions(module.AsyncSession)
     count_statements()
     _listen()

@@ -1,16 +1,16 @@
 """The application under test: whether it uses Django, and where its workers are."""
 
-import sys
 from contextvars import Context, copy_context
 
 from postroom.base.settings import DJANGO
+from postroom.base.system.libraries import imported
 from postroom.core.queues import discovery
 from postroom.core.runtime.runtime import settings
 
 
 def django_is_used() -> bool:
     """Returns whether Django is set up in this process, without importing it."""
-    apps = sys.modules.get("django.apps")
+    apps = imported("django.apps")
     return apps is not None and bool(apps.apps.ready)
 
 

@@ -10,12 +10,12 @@ neither publishes in a session nor binds one to a connection, ``once=True`` uses
 
 import asyncio
 import logging
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from postroom.base.system.libraries import imported
 from postroom.core.outbox.rows import Row, Transaction
 from postroom.core.publish.publish import deliver
 from postroom.core.queues.deleted_events import cancel_now
@@ -47,7 +47,7 @@ class Commits:
         self._sqlite = SQLiteWatcher()
         self._mysql = HandedOver()
         self._sqlalchemy: SQLAlchemyWatcher | None = None
-        if "sqlalchemy.orm" in sys.modules and hasattr(sys.modules["sqlalchemy"], "Connection"):  # version 2
+        if imported("sqlalchemy.orm") and hasattr(imported("sqlalchemy"), "Connection"):  # version 2
             self._of_sqlalchemy()  # it also looks for the test's own transaction
 
     def take(self, transaction: Transaction, rows: Sequence[Row]) -> bool:
@@ -86,7 +86,7 @@ class Commits:
         """Publishes everything that has been committed. Raises OutboxError."""
         self.publish_watched()
         self._mysql.publish()
-        if (held := sys.modules.get("postroom.sqlalchemy.held")) is not None:
+        if (held := imported("postroom.sqlalchemy.held")) is not None:
             held.release_unchanged()
 
     def publish_watched(self) -> None:
@@ -105,7 +105,7 @@ class Commits:
 
     def warn_of_held(self) -> None:
         """Logs the events that wait for the commit of a session, which the test may not know that they joined."""
-        if (held := sys.modules.get("postroom.sqlalchemy.held")) is not None:
+        if (held := imported("postroom.sqlalchemy.held")) is not None:
             for name in held.names():
                 log.warning("drain() leaves out %s, because the session that it has joined has not committed", name)
 

@@ -1,9 +1,9 @@
 """Runs Django's on-commit callbacks in tests whose transaction never commits."""
 
 import logging
-import sys
 from collections.abc import Callable
 from functools import partial, update_wrapper
+from importlib import import_module
 from typing import Any
 
 from postroom.errors import PostroomError
@@ -102,5 +102,5 @@ def _publishes(callback: Any) -> bool:
 def _in_transaction() -> list[tuple[str, Any]]:
     if not django_is_used():
         return []
-    connections = sys.modules["django.db"].connections
+    connections = import_module("django.db").connections
     return [(each.alias, each) for each in connections.all(initialized_only=True) if each.in_atomic_block]

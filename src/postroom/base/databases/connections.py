@@ -1,8 +1,8 @@
 """Describes the application's connections, and reads and sets their state. No driver is imported here."""
 
-import sys
 from collections.abc import Callable, Hashable, Sequence
 from enum import StrEnum
+from importlib import import_module
 from typing import Any, Final, Self
 
 from msgspec import Struct
@@ -93,7 +93,7 @@ def is_in_transaction(connection: Any) -> bool | None:
         return None
     try:
         return bool(not connection.is_closed() and connection.is_in_transaction())
-    except sys.modules["asyncpg"].InterfaceError:  # it is back in its pool
+    except import_module("asyncpg").InterfaceError:  # it is back in its pool
         return False
 
 

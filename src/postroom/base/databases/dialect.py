@@ -1,7 +1,7 @@
 """Detects the database behind a connection, and holds the SQL that differs between databases."""
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
+from importlib import import_module
 from typing import Any, Final
 
 from msgspec import Struct
@@ -134,7 +134,7 @@ def dialect_of(connection: Any) -> Dialect:
         raise PostroomError(
             f"{kind.__module__}.{kind.__qualname__} is no connection that an outbox is known for: {SUPPORTED}"
         )
-    module = sys.modules[driver]
+    module = import_module(driver)
     return Dialect(_VENDORS[driver], "?" if module.paramstyle == "qmark" else "%s", module.Error)
 
 

@@ -1,10 +1,23 @@
-"""Tells the files of Python and of installed libraries from those of the application."""
+"""Finds the libraries that the application has imported, and tells their files from the application's own."""
 
 import os
+import sys
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 _LIBRARY: Final = str(Path(os.__file__).parent)
+
+
+def imported(name: str) -> Any:
+    """Returns a module if its import has finished, and otherwise None. It neither imports nor waits.
+
+    Use it instead of ``sys.modules``, which also has a module that another thread is still importing. Such a module
+    lacks some of its names, and the application cannot have any of its objects yet."""
+    module = sys.modules.get(name)
+    try:
+        return None if module.__spec__._initializing else module  # type: ignore[union-attr]
+    except AttributeError:  # It is absent, or the import system has not made it.
+        return module
 
 
 def is_library(path: str) -> bool:

@@ -11,7 +11,6 @@ gevent, so that other greenlets run meanwhile.
 
 import _thread
 import os
-import sys
 import threading
 import time
 from _queue import Empty, SimpleQueue  # queue's own may be gevent's
@@ -20,6 +19,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from postroom.base.system.libraries import imported
 from postroom.errors import PostroomError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def _original(module: ModuleType, name: str) -> Any:
-    monkey = sys.modules.get("gevent.monkey")
+    monkey = imported("gevent.monkey")
     return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
 
 
@@ -90,8 +90,8 @@ _thread_local: Final = _original(_thread, "_local")()
 def refuse_on_a_loop(name: str, twin: str) -> None:
     """Raises PostroomError if an event loop runs on this thread, unless it is a service thread. The message names the
     blocking function ``name``, and recommends its async variant ``twin``."""
-    # This avoids importing asyncio. Another thread may have imported only part of it, and then no loop runs.
-    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    # This avoids importing asyncio.
+    running_loop = getattr(imported("asyncio"), "_get_running_loop", None)
     if running_loop is not None and running_loop() is not None and not serving():
         raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
 
@@ -107,7 +107,7 @@ def gate() -> "Gate":
 
 
 def patched_by_gevent() -> bool:
-    monkey = sys.modules.get("gevent.monkey")
+    monkey = imported("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")
 
 

@@ -6,7 +6,6 @@ Payloads, the arguments of jobs, their results and the results of steps all go t
 import datetime
 import math
 import os
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache, partial
 from importlib import import_module
@@ -15,6 +14,7 @@ from typing import Any, Final, Generic, TypeVar, cast, get_args
 import msgspec
 
 from postroom.base.system.annotations import field_types
+from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
@@ -51,13 +51,13 @@ def _plain(value: Any) -> Any:
 
 
 def _is_path(cls: Any) -> bool:
-    pathlib = sys.modules.get("pathlib")  # A process that only publishes may not have imported it.
+    pathlib = imported("pathlib")  # A process that only publishes may not have imported it.
     return pathlib is not None and isinstance(cls, type) and issubclass(cls, pathlib.PurePath)
 
 
 def _is_lazy_text(value: Any) -> bool:
     """Returns whether this is a lazy string of Django, such as a translation or the result of ``reverse_lazy``."""
-    functional = sys.modules.get("django.utils.functional")
+    functional = imported("django.utils.functional")
     return functional is not None and isinstance(value, functional.Promise) and hasattr(value, "casefold")
 
 
@@ -114,7 +114,7 @@ def _with_pydantic_types(value: Any) -> Any:
     except _NotJson:
         if isinstance(value, Iterator):
             raise  # it may never end
-    return sys.modules["pydantic_core"].to_jsonable_python(value, fallback=_plain)
+    return import_module("pydantic_core").to_jsonable_python(value, fallback=_plain)
 
 
 class _NotJson(TypeError):
@@ -148,12 +148,12 @@ class Codec(Generic[P]):
         self._contains_models = not self._pydantic and decoded_by_pydantic(type)
         if self._pydantic or self._contains_models:
             # Fields may come under their names and under their aliases. pydantic can do this since 2.11.
-            version = tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))
+            version = tuple(map(int, import_module("pydantic").VERSION.split(".")[:2]))
             self._names = {"by_alias": True, "by_name": True} if version >= (2, 11) else {}
         self._decode: Callable[[bytes], P]
         try:
             if self._contains_models:
-                self._adapter = sys.modules["pydantic"].TypeAdapter(type)
+                self._adapter = import_module("pydantic").TypeAdapter(type)
                 self._decode = partial(self._adapter.validate_json, **self._names)
             elif not self._pydantic:
                 self._decode = msgspec.json.Decoder(type, dec_hook=_build).decode
@@ -436,7 +436,7 @@ def _refused(value: Any) -> Exception | None:
 
 def is_pydantic(type: Any) -> bool:
     # If pydantic is not imported, the type cannot be one of its models.
-    pydantic = sys.modules.get("pydantic")
+    pydantic = imported("pydantic")
     return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)
 
 
@@ -469,7 +469,7 @@ def has_nan(value: Any) -> bool:
         elif isinstance(each, msgspec.Struct):
             pending += msgspec.structs.astuple(each)
         elif hasattr(each, "__dataclass_fields__"):
-            fields = sys.modules["dataclasses"].fields(each)
+            fields = imported("dataclasses").fields(each)
             pending += (getattr(each, field.name, None) for field in fields)
     return False
 

@@ -1,8 +1,8 @@
 """Detects payload types that no JSON can be decoded into. Their declaration succeeds, but every event would fail."""
 
 import inspect
-import sys
 from collections.abc import Iterator
+from importlib import import_module
 from typing import Any, get_args
 
 import msgspec.inspect as kinds
@@ -83,7 +83,7 @@ def _is_unhashable(kind: kinds.Type) -> bool:
 
 
 def _of_pydantic(model: Any) -> str:
-    errors = sys.modules["pydantic.errors"]
+    errors = import_module("pydantic.errors")
     name = name_of(model)
     try:
         model.model_rebuild()

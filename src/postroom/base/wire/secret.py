@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Any, Final, get_args, get_origin
 
 from postroom.base.system.annotations import field_types
+from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 
 MASK: Final = "**********"
@@ -66,7 +67,7 @@ def is_secret_type(annotation: Any) -> bool:
     cls = get_origin(annotation) or annotation
     if not isinstance(cls, type):
         return False
-    types = sys.modules.get("pydantic.types")
+    types = imported("pydantic.types")
     of_pydantic = () if types is None else (types.SecretStr, types.SecretBytes, getattr(types, "Secret", Secret))
     return issubclass(cls, (Secret, *of_pydantic))
 

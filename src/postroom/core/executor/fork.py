@@ -22,6 +22,7 @@ from typing import Final
 
 from postroom.base.system import process_hooks
 from postroom.base.system.child_processes import PR_SET_NAME, prctl
+from postroom.base.system.libraries import imported
 
 TEMPLATE_NAME: Final = b"postroom-templ"
 """The name under which ``top`` shows the template."""
@@ -48,7 +49,7 @@ def obstacle(own: Container[int]) -> str:
             return f"its import leaves {path.readlink()} open"
     if _has_shared_memory():
         return "its import creates shared memory, as a lock of multiprocessing does"
-    if getattr(sys.modules.get("tempfile"), "_name_sequence", None) is not None:  # set at its first use
+    if getattr(imported("tempfile"), "_name_sequence", None) is not None:  # set at its first use
         return "its import creates a temporary file or folder, which each executor may expect to own"
     if _has_native_threads():
         return "its import starts a thread in a compiled library"
@@ -103,11 +104,11 @@ def _reopen_files() -> None:
 def _renew_state() -> None:
     """Reseeds the random generators of NumPy and PyTorch, and recomputes when timed log files rotate, as a new
     process would."""
-    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+    if (numpy_random := imported("numpy.random")) is not None:
         numpy_random.seed()  # Python does this only for its own generator
-    if (torch := sys.modules.get("torch")) is not None:
+    if (torch := imported("torch")) is not None:
         torch.default_generator.seed()
-    if (handlers := sys.modules.get("logging.handlers")) is not None:
+    if (handlers := imported("logging.handlers")) is not None:
         for handler in (reference() for reference in list(getattr(logging, "_handlerList", ()))):
             if isinstance(handler, handlers.TimedRotatingFileHandler):
                 # With a time that has passed, it would overwrite the file that another executor has rotated.

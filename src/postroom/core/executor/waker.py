@@ -23,6 +23,7 @@ from types import FrameType
 from typing import Any, Final
 
 from postroom.base.system import process_tree, threads
+from postroom.base.system.libraries import imported
 from postroom.base.system.process_tree import Process
 from postroom.base.system.system_calls import Wait, wait_of
 from postroom.core.runtime.statements import MAX_DELAY, StatementScope
@@ -260,9 +261,7 @@ def _of_multiprocessing() -> set[int | None]:
     serve other events too."""
 
     def attribute(module: str, *names: str) -> Any:
-        return reduce(
-            lambda owner, name: getattr(owner, name, None), names, sys.modules.get(f"multiprocessing.{module}")
-        )
+        return reduce(lambda owner, name: getattr(owner, name, None), names, imported(f"multiprocessing.{module}"))
 
     processes = list(attribute("process", "_children") or ())
     return {

@@ -4,9 +4,9 @@ A wake after a rollback is harmless. A missed one only delays an event, because 
 """
 
 import logging
-import sys
 import time
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -70,9 +70,9 @@ def _wake(wakes: _Wakes) -> None:
 def _after_session(session: Any, transaction: Transaction) -> None:
     if _WAKES not in session.info:
         session.info |= {_WAKES: [], _WRITTEN: []}
-        _listen_once(sys.modules["sqlalchemy.orm"].Session, "after_commit", _session_decided)
-        _listen_once(sys.modules["sqlalchemy.orm"].Session, "after_rollback", _session_decided)
-        _listen_once(sys.modules["sqlalchemy.orm"].Session, "after_transaction_end", _session_ended)
+        _listen_once(import_module("sqlalchemy.orm").Session, "after_commit", _session_decided)
+        _listen_once(import_module("sqlalchemy.orm").Session, "after_rollback", _session_decided)
+        _listen_once(import_module("sqlalchemy.orm").Session, "after_transaction_end", _session_ended)
     session.info[_WAKES] += transaction.wakes
     if session.bind is not transaction.core:
         written = session.info[_WRITTEN]
@@ -96,7 +96,7 @@ def _session_ended(session: Any, transaction: Any) -> None:
 
 def _after_connection(connection: Any, wakes: _Wakes) -> None:
     connection.info.setdefault(_WAKES, []).extend(wakes)
-    _listen_once(sys.modules["sqlalchemy.pool"].Pool, "checkin", _returned)
+    _listen_once(import_module("sqlalchemy.pool").Pool, "checkin", _returned)
     _listen_once(connection, "begin", _began)
 
 
@@ -110,7 +110,7 @@ def _began(connection: Any) -> None:
 
 
 def _listen_once(target: Any, name: str, listener: Callable[..., None]) -> None:
-    event = sys.modules["sqlalchemy"].event
+    event = import_module("sqlalchemy").event
     if not event.contains(target, name, listener):
         event.listen(target, name, listener)
 

@@ -10,15 +10,16 @@ outbox. Without Django, that needs ``bind`` or the setting ``outbox``, and new e
 """
 
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
+from importlib import import_module
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from postroom.base.databases.connections import ConnectionTarget, Execute, is_in_transaction, row_count
 from postroom.base.databases.dialect import OWN_STATEMENT, SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
+from postroom.base.system.libraries import imported
 from postroom.base.wire.message import Message
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current
@@ -153,7 +154,7 @@ def _writing(transaction: Transaction) -> Iterator[None]:
 
 def _is_of(connection: Any, module: str, *classes: str) -> bool:
     # If the application has not imported a library, this is not one of its objects.
-    its = sys.modules.get(module)
+    its = imported(module)
     return its is not None and isinstance(connection, tuple(getattr(its, name) for name in classes))
 
 
@@ -250,4 +251,4 @@ def _of_sqlalchemy(given: Any) -> Transaction | None:
 
 @lru_cache(100)
 def _text_of(statement: str, values: int) -> Any:
-    return sys.modules["sqlalchemy"].text(statement % tuple(f":value{number}" for number in range(values)))
+    return import_module("sqlalchemy").text(statement % tuple(f":value{number}" for number in range(values)))

@@ -5,12 +5,12 @@ variable. Every program that the process starts can read that variable, so it ne
 """
 
 import os
-import sys
 from functools import cache
 from typing import Final
 
 import msgspec
 
+from postroom.base.system.libraries import imported
 from postroom.base.url import masked_url
 
 VARIABLE: Final = "POSTROOM_PARENT"
@@ -44,7 +44,7 @@ class Parent(msgspec.Struct, frozen=True):
         if configured is None or configured in self.overridden:
             return True
         # A child of ``multiprocessing`` repeats the parent's imports, but not what the parent has done since.
-        multiprocessing = sys.modules.get("multiprocessing")
+        multiprocessing = imported("multiprocessing")
         return configured in self.replaced and bool(multiprocessing and multiprocessing.parent_process())
 
     def refusal(self, location: str) -> str:

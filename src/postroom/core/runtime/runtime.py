@@ -10,6 +10,7 @@ from threading import TIMEOUT_MAX
 from typing import Final
 
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
+from postroom.base.system.libraries import imported
 from postroom.base.system.threads import apart
 from postroom.base.url import PydanticURL, SQLAlchemyURL
 from postroom.base.wire.message import Message
@@ -122,7 +123,7 @@ class Runtime:
         return created
 
     def _checked_broker(self) -> Broker:
-        patcher = sys.modules.get("eventlet.patcher")
+        patcher = imported("eventlet.patcher")
         if patcher is not None and patcher.is_monkey_patched("thread"):
             raise SettingsError(
                 "eventlet has replaced Python's threads, and Postroom cannot enqueue without them: use gevent or "

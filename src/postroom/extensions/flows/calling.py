@@ -1,7 +1,6 @@
 """The surroundings of a step's function: its idempotency key, and in an async flow its thread and its time limit."""
 
 import os
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system.interruption import announcing, raise_in_thread
+from postroom.base.system.libraries import imported
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
@@ -77,7 +77,7 @@ def idempotent(key: Callable[[], str]) -> Iterator[None]:
             yield
     except BaseException as error:
         # The step has run an event loop. A flow that is not async does not import asyncio by itself.
-        if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
+        if isinstance(error, getattr(imported("asyncio"), "CancelledError", ())):
             raise PostroomError(_CANCELLED) from error
         raise
     finally:
