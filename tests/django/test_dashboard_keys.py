@@ -25,7 +25,7 @@ def export(tenant: str) -> None:
 def test_the_busiest_keys_are_listed_with_their_reason(stage):
     (stage.folder / "tenants.py").write_text(APP)
     path = {"PYTHONPATH": str(stage.folder)}
-    enqueue = "from tenants import export; export.enqueue_many([('<acme>',)] * 30 + [('globex',)] * 3)"
+    enqueue = "from tenants import export; export.enqueue_many([('<acme>',)] * 30 + [('glo\\x1bbex',)] * 3)"
     assert stage.start("-c", enqueue, **path).wait(PATIENCE) == 0
     stage.start("-m", "postroom", "worker", "--app", "tenants", **path)
     port = str(free_ports(1)[0])
@@ -38,7 +38,7 @@ def test_the_busiest_keys_are_listed_with_their_reason(stage):
             card = client.get("/queue/export/").text.partition("Busiest keys")[2].partition("</table>")[0]
             return [re.sub(r"<[^>]*>", " ", row).split()[:4] for row in card.split("<tr>")[2:]]
 
-        stage.until(lambda: [row[:3] for row in rows()] == [["&lt;acme&gt;", "29", "1"], ["globex", "2", "1"]])
+        stage.until(lambda: [row[:3] for row in rows()] == [["&lt;acme&gt;", "29", "1"], ["glo\\x1bbex", "2", "1"]])
         assert (
             "limit" in client.get("/queue/export/").text.partition("The next waits for")[2].partition("</table>")[0]
         )

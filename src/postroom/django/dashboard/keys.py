@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from postroom.base.formatting import span
 from postroom.base.policy.report import BusyKey, KeyWait
+from postroom.base.text.printable import safe
 from postroom.operate.health.listing import ListedQueue
 
 from .page import may_see_payloads
@@ -29,7 +30,7 @@ def key_rows(parts: Sequence[ListedQueue], user: Any) -> list[dict[str, Any]]:
         backlog = next((report.keys for report in part.reports if report.keys and not report.stopping), None)
         is_paused = part.figures is not None and part.figures.paused
         for key in [] if backlog is None else backlog.busiest:
-            name = key.key if may_see_payloads(user, part.queue) else None
+            name = safe(key.key) if may_see_payloads(user, part.queue) else None
             reason = "the end of the pause" if is_paused else _reason(key)
             rows.append({"key": name, "waiting": key.waiting, "held": key.held, "reason": reason})
     return sorted(rows, key=lambda row: -row["waiting"])

@@ -9,6 +9,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, JsonResponse
 from django.template.loader import render_to_string
 from django.views.decorators.cache import never_cache
+from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods
 
 from postroom.base.formatting import first_line
@@ -39,9 +40,9 @@ SECTIONS: Final = {
 
 
 def page(*methods: str) -> Callable[[View], View]:
-    """Returns a view decorator that checks permissions, disables caching, and turns a PostroomError into an error
-    page with status 503. ``methods`` are allowed besides GET and HEAD. A POST needs the permission to change the
-    queue in its path; if the path names no queue, the view must check that itself."""
+    """Returns a view decorator that checks permissions and CSRF tokens, disables caching, and turns a PostroomError
+    into an error page with status 503. ``methods`` are allowed besides GET and HEAD. A POST needs the permission to
+    change the queue in its path; if the path names no queue, the view must check that itself."""
 
     def decorate(view: View) -> View:
         @wraps(view)
@@ -54,10 +55,11 @@ def page(*methods: str) -> Callable[[View], View]:
                 context = {"heading": "Not available", "error": str(error)}
                 return HttpResponse(_render(request, "no_answer", context), status=503)
 
-        for_staff = visible_to("DASHBOARD_VISIBLE_TO")(answered)
+        for_staff = visible_to("DASHBOARD_VISIBLE_TO")(csrf_protect(answered))
 
         @wraps(view)
         def guarded(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
+            # For a visitor, the mount has checked the CSRF token.
             return (answered if isinstance(request.user, Visitor) else for_staff)(request, **arguments)
 
         return require_http_methods(["GET", "HEAD", *methods])(never_cache(guarded))

@@ -10,6 +10,7 @@ from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
+from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods
 
 from postroom.django.toolkit import visible_to
@@ -24,6 +25,7 @@ PAGE_SIZE = 50
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("ERRORS_VISIBLE_TO")
+@csrf_protect
 def overview(request: HttpRequest) -> HttpResponse:
     """Lists the open or the resolved errors, latest first. POST resolves, reopens or deletes the selected ones, or
     all that are listed."""
@@ -67,6 +69,7 @@ def _apply_action(kinds: QuerySet[ErrorKind], form: QueryDict) -> None:
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("ERRORS_VISIBLE_TO")
+@csrf_protect
 def error(request: HttpRequest, kind: str) -> HttpResponse:
     """Shows one error with one of its latest reports. POST resolves, reopens or deletes it."""
     error_kind = get_object_or_404(ErrorKind, kind=kind)

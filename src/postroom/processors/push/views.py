@@ -13,6 +13,7 @@ from django.db import transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.middleware.csrf import get_token
 from django.urls import get_script_prefix
+from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import conditional_page, require_http_methods, require_safe
 
 from postroom.processors.users import id_of
@@ -27,6 +28,7 @@ REGISTRATION_RENEWAL_INTERVAL = 86400.0
 
 @login_not_required  # a script needs a 403, not a redirect to the login page
 @require_http_methods(["GET", "POST", "DELETE"])
+@csrf_protect
 def browser(request: HttpRequest) -> HttpResponse:
     """Registers (POST) or unregisters (DELETE) this browser for the signed-in user. GET returns the user's id, the
     VAPID public key, a CSRF token and the state of the registration."""

@@ -8,6 +8,7 @@ import sqlparse
 from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
+from django.views.decorators.csrf import csrf_protect
 from django.views.decorators.http import require_http_methods, require_safe
 from sqlparse.exceptions import SQLParseError
 
@@ -39,6 +40,7 @@ def overview(request: HttpRequest) -> HttpResponse:
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("SLOW_QUERIES_VISIBLE_TO")
+@csrf_protect
 def query(request: HttpRequest, kind: str) -> HttpResponse:
     """Shows one query with its statistics. POST deletes it."""
     slow_query = get_object_or_404(SlowQuery, kind=kind)
