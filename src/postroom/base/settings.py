@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, Final
 
 from msgspec import Struct
@@ -235,7 +236,8 @@ def _history(value: object, source: str) -> str:
 
 def _history_days(value: object, source: str) -> float:
     with suppress(ValueError):
-        if 0 < (days := float(str(value))) <= 3650:
+        days = value / timedelta(days=1) if isinstance(value, timedelta) else float(str(value))
+        if 0 < days <= 3650:
             return days
     raise SettingsError(f"history_days from {source} is {value!r}: give a number above 0 and up to 3650")
 

@@ -1,5 +1,9 @@
 """The exceptions by which a worker decides what happens to its event, and those that interrupt a worker."""
 
+from datetime import timedelta
+
+from .system.durations import in_seconds
+
 
 class Signal(Exception):
     """The base class of the exceptions that a worker raises on purpose. ``reason`` is a text for people."""
@@ -13,20 +17,21 @@ class Retry(Signal):
 
     Args:
         reason: Why the event must wait.
-        after: The delay in seconds, up to a year.
+        after: The delay, in seconds or as a ``timedelta``, up to a year.
         max_attempts: If given, the retry counts as a failed attempt, and the event becomes a dead letter after this
             many. Otherwise no attempt is counted.
     """
 
     max_attempts: int | None = None  # here too, because a subclass may set only ``after``
 
-    def __init__(self, reason: str = "", *, after: float, max_attempts: int | None = None) -> None:
-        if not 0 <= after <= 365 * 86400:
-            raise ValueError(f"Retry(after={after!r}): give seconds, from 0 to a year")
+    def __init__(self, reason: str = "", *, after: float | timedelta, max_attempts: int | None = None) -> None:
+        seconds: float = in_seconds(after)
+        if not 0 <= seconds <= 365 * 86400:
+            raise ValueError(f"Retry(after={after!r}): give seconds or a timedelta, from 0 to a year")
         if max_attempts is not None and max_attempts < 1:
             raise ValueError(f"Retry(max_attempts={max_attempts!r}): it must be at least 1")
-        super().__init__(reason or f"the worker asked for a retry in {after:g} s")
-        self.after = after
+        super().__init__(reason or f"the worker asked for a retry in {seconds:g} s")
+        self.after = seconds
         self.max_attempts = max_attempts
 
 

@@ -1,8 +1,11 @@
 """How often and how fast an event is retried after a certain exception."""
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, structs
+
+from postroom.base.system.durations import Duration, in_seconds
 
 
 class RetryRule(Struct, frozen=True):
@@ -17,6 +20,15 @@ class RetryRule(Struct, frozen=True):
     max_attempts: int | None = None
     backoff: float | None = None
     drop: bool = False
+
+    if TYPE_CHECKING:  # The argument may be a timedelta, but the attribute is always seconds.
+
+        def __init__(
+            self, max_attempts: int | None = None, backoff: Duration | None = None, drop: bool = False
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        structs.force_setattr(self, "backoff", in_seconds(self.backoff))
 
 
 def rule_for(error: BaseException, rules: Mapping[type[Exception], RetryRule]) -> RetryRule:

@@ -2,8 +2,10 @@
 
 import time
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import ServiceThread, gate, refuse_on_a_loop, serving
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Message
@@ -27,7 +29,7 @@ def queue_json_request(
     queue: Queue[P] | str,
     payload: P,
     *,
-    timeout: float = 30.0,
+    timeout: float | timedelta = 30.0,
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
@@ -36,14 +38,15 @@ def queue_json_request(
     The event is published at once, even in a transaction. The other parameters and errors are those of
     ``queue_json_publish``.
 
-    Args:
-        timeout: The seconds to wait, up to a day. A request that has not started by then never runs.
+    Args: timeout: How long to wait, in seconds or as a ``timedelta``, up to a day. A request that has not started by
+    then never runs.
 
     Raises:
         RequestFailed: The worker raised an exception. The request is not retried.
         NoReply: No reply arrived in time, or the reply was lost. The request may still have run.
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
+    timeout = in_seconds(timeout)
     declared, message = _request(queue, payload, timeout, urgent, headers)
     # The broker comes first: a signal handler that publishes during the next import could not import it.
     current().broker_for([message])
@@ -78,7 +81,7 @@ async def aqueue_json_request(
     queue: Queue[P] | str,
     payload: P,
     *,
-    timeout: float = 30.0,
+    timeout: float | timedelta = 30.0,
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
@@ -89,6 +92,7 @@ async def aqueue_json_request(
 
     from postroom.core.runtime.worker_loop import awaited_here
 
+    timeout = in_seconds(timeout)
     declared, message = _request(queue, payload, timeout, urgent, headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None

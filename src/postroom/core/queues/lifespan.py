@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from postroom.base.system.annotations import signature
+from postroom.base.system.durations import Duration, in_seconds
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
@@ -85,18 +86,18 @@ class Lifespan(Generic[T]):
 
 
 @overload
-def lifespan(source: Callable[[], AbstractAsyncContextManager[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+def lifespan(source: Callable[[], AbstractAsyncContextManager[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
-def lifespan(source: Callable[[], AbstractContextManager[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+def lifespan(source: Callable[[], AbstractContextManager[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
-def lifespan(source: Callable[[], AsyncIterator[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+def lifespan(source: Callable[[], AsyncIterator[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
-def lifespan(source: Callable[[], Iterator[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+def lifespan(source: Callable[[], Iterator[T]], /, *, timeout: Duration = ...) -> Lifespan[T]: ...
 @overload
 def lifespan(
-    source: Callable[[Any, Any, Any], Awaitable[None]], /, *, timeout: float = ...
+    source: Callable[[Any, Any, Any], Awaitable[None]], /, *, timeout: Duration = ...
 ) -> Lifespan[dict[str, Any]]: ...
-def lifespan(source: Callable[..., Any], /, *, timeout: float = START_TIMEOUT) -> Lifespan[Any]:
+def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT) -> Lifespan[Any]:
     """Declares resources that each process of workers opens before its first event, and closes at a normal stop.
 
     If the same line declares it again, as an application factory does, the later declaration replaces the earlier.
@@ -105,7 +106,7 @@ def lifespan(source: Callable[..., Any], /, *, timeout: float = START_TIMEOUT) -
         source: A plain or async generator function without arguments that yields once, a function that returns an
             async context manager, or an ASGI application, whose own lifespan is then used. An async one runs on the
             event loop of the async workers, and a plain one on the main thread.
-        timeout: If the start takes more seconds than this, or raises, the process takes no events and is started
+        timeout: If the start takes longer than this, or raises, the process takes no events and is started
             again.
 
     Returns:
@@ -116,6 +117,7 @@ def lifespan(source: Callable[..., Any], /, *, timeout: float = START_TIMEOUT) -
         DeclarationError: The source or the timeout is invalid.
     """
     name = name_of(source)
+    timeout = in_seconds(timeout)
     if not isinstance(timeout, int | float) or not 0 < timeout <= 86400:
         raise DeclarationError(f"the timeout of the lifespan {name} is {timeout!r}; give seconds, such as 60")
     declared: Lifespan[Any]

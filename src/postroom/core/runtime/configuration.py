@@ -25,6 +25,7 @@ from postroom.base.settings import (
     Settings,
     names_database,
 )
+from postroom.base.system.durations import in_seconds
 from postroom.base.url import checked_namespace, in_namespace
 from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
 
@@ -234,7 +235,7 @@ class Configuration:
         if value is None:
             return 5.0
         try:
-            seconds = float(value)  # type: ignore[arg-type]
+            seconds = float(in_seconds(value))  # type: ignore[arg-type]
         except (TypeError, ValueError):
             seconds = -1.0
         if not 0 < seconds <= 3600:

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from threading import TIMEOUT_MAX
 from typing import Final
 
@@ -205,7 +206,7 @@ def configure(
     broker: str | SQLAlchemyURL | PydanticURL | None = None,
     secrets: str | os.PathLike[str] | None = None,
     app: str | None = None,
-    publish_timeout: float | None = None,
+    publish_timeout: float | timedelta | None = None,
     management: str | None = None,
     outbox: str | None = None,
     programs: Mapping[str, str | Sequence[str]] | None = None,
@@ -218,7 +219,7 @@ def configure(
     celery: str | None = None,
     release: str | None = None,
     history: str | None = None,
-    history_days: float | None = None,
+    history_days: float | timedelta | None = None,
     history_size: int | str | None = None,
     encryption_keys: str | Sequence[str] | None = None,
     base_dir: str | os.PathLike[str] | None = None,
@@ -248,7 +249,7 @@ def configure(
         release: The version of the application, which the history and the charts show.
         history: ``"off"``, or the URL of an SQLite file or a PostgreSQL database for the history of attempts, if that
             is not to be in the broker.
-        history_days: How far the history reaches back, 7 by default.
+        history_days: How far the history reaches back, in days or as a ``timedelta``, 7 days by default.
         history_size: The history's size limit, ``"1GB"`` by default.
         encryption_keys: The Fernet keys for the secrets in arguments and results. The first one encrypts.
         base_dir: Where relative paths start, by default the folder of the module that calls this.

@@ -4,10 +4,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from django.conf import settings
 from django.db import transaction
 from django.db.models import QuerySet
 
+from postroom.processors.durations import DAY, seconds_of_setting
 from postroom.processors.users import id_of
 
 from .models import ActiveUser, PageDay, Person, UserActivity, UserActivityInterval
@@ -29,7 +29,7 @@ def forget(user: Any) -> None:
 
 def retention_cutoff() -> float:
     """Returns the time before which activity is deleted, in seconds since the epoch: ``ACTIVITY_KEPT`` days ago."""
-    return time.time() - 86400 * float(getattr(settings, "ACTIVITY_KEPT", 400))
+    return time.time() - seconds_of_setting("ACTIVITY_KEPT", 400, DAY)
 
 
 def expired() -> Iterator[QuerySet[Any]]:

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from django.conf import settings
 from django.db.models import QuerySet
 from django.utils import timezone
 
 from postroom.django.toolkit import Value
+from postroom.processors.durations import seconds_of_setting
 from postroom.processors.rows import erase_rows
 from postroom.processors.users import email_of
 
@@ -37,5 +37,5 @@ def erase(value: Value, delete: bool) -> int:
 
 def expired() -> Iterator[QuerySet[Any]]:
     """Yields the large mails that are older than ``EMAIL_QUEUE_KEEP``."""
-    keep = timedelta(seconds=getattr(settings, "EMAIL_QUEUE_KEEP", DEFAULT_RETENTION))
+    keep = timedelta(seconds=seconds_of_setting("EMAIL_QUEUE_KEEP", DEFAULT_RETENTION))
     yield StoredMail.objects.filter(created__lt=timezone.now() - keep)

@@ -4,10 +4,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from django.conf import settings
 from django.db.models import QuerySet
 
 from postroom.django.toolkit import Value
+from postroom.processors.durations import DAY, seconds_of_setting
 from postroom.processors.rows import erase_rows
 from postroom.processors.users import id_of
 
@@ -43,7 +43,7 @@ def erase(value: Value, delete: bool) -> int:
 
 def expired() -> Iterator[QuerySet[Any]]:
     """Yields the errors that have not occurred for ``ERRORS_KEPT`` days (90), and older reports and source maps."""
-    oldest = time.time() - 86400 * float(getattr(settings, "ERRORS_KEPT", 90))
+    oldest = time.time() - seconds_of_setting("ERRORS_KEPT", 90, DAY)
     yield ErrorSample.objects.filter(at__lt=oldest)
     yield ErrorKind.objects.filter(last_seen__lt=oldest)
     yield SourceMap.objects.filter(stored__lt=oldest)

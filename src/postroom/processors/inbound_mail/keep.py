@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.conf import settings
 from django.db.models import QuerySet
 from django.utils import timezone
 
 from postroom.django.toolkit import Value
+from postroom.processors.durations import DAY, seconds_of_setting
 from postroom.processors.rows import erase_rows
 from postroom.processors.users import email_of
 
@@ -32,4 +32,4 @@ def expired() -> Iterator[QuerySet[Any]]:
 
 def retention_cutoff() -> datetime:
     """Returns the time up to which bounces have expired."""
-    return timezone.now() - timedelta(days=getattr(settings, "INBOUND_MAIL_BOUNCES_KEPT", 90))
+    return timezone.now() - timedelta(seconds=seconds_of_setting("INBOUND_MAIL_BOUNCES_KEPT", 90, DAY))

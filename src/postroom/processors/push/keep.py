@@ -4,9 +4,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from django.conf import settings
 from django.db.models import QuerySet
 
+from postroom.processors.durations import seconds_of_setting
 from postroom.processors.users import id_of
 
 from .models import Device, InFlight, Login, SwitchedOff, Withdrawn
@@ -27,7 +27,7 @@ def forget(user: Any) -> None:
 def expired() -> Iterator[QuerySet[Any]]:
     """Yields the devices that have not registered for PUSH_KEEP_DEVICES seconds, and outdated records."""
     now = time.time()
-    retention = float(getattr(settings, "PUSH_KEEP_DEVICES", DEFAULT_DEVICE_RETENTION))
+    retention = seconds_of_setting("PUSH_KEEP_DEVICES", DEFAULT_DEVICE_RETENTION)
     yield Device.objects.filter(registered__lt=now - retention)
     yield Withdrawn.objects.filter(at__lt=now - NOTIFICATION_TTL)
     yield Login.objects.exclude(digest__in=Device.objects.values("digest"))

@@ -11,9 +11,8 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
-from django.conf import settings
-
 from postroom import current_events
+from postroom.processors.durations import seconds_of_setting
 
 from .collect import Measured, collect, collect_lost
 from .queues import slow_queries
@@ -21,7 +20,7 @@ from .shape import shape_of
 
 log = logging.getLogger("postroom")
 
-SLOW_THRESHOLD = float(getattr(settings, "SLOW_QUERIES_OVER", 0.1))
+SLOW_THRESHOLD = seconds_of_setting("SLOW_QUERIES_OVER", 0.1)
 REPEAT_THRESHOLD = 10
 """The number of times that a request must make a query for it to be reported, however fast it is."""
 MAX_SQL_LENGTH = 10_000

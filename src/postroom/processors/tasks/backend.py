@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from postroom import RetryRule, queue_json_publish
 from postroom.django.toolkit import did_you_mean
+from postroom.processors.durations import as_seconds
 
 from .api import (
     BaseTaskBackend,
@@ -53,7 +54,7 @@ class PostroomBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, dict(params))
-        self.keep = float(self.options.get("keep_results", DEFAULT_RESULT_RETENTION))
+        self.keep = as_seconds(self.options.get("keep_results", DEFAULT_RESULT_RETENTION))
         self.supports_get_result = self.keep > 0
 
     def enqueue(

@@ -6,6 +6,7 @@ Django's own backends refuse them. A task that a schedule in the database starts
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
+from datetime import timedelta
 from typing import Any, Final, Self
 
 from postroom import RetryRule
@@ -36,8 +37,8 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     """A task with options that override those of its backend. Raises InvalidTask for invalid options."""
 
     max_attempts: int | None = None
-    backoff: float | None = None
-    timeout: float | None = None
+    backoff: float | timedelta | None = None
+    timeout: float | timedelta | None = None
     retry_rules: Rules = field(default_factory=dict, hash=False)
 
     def __new__(cls, **given: Any) -> Self:
@@ -51,7 +52,8 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     def __post_init__(self) -> None:
         super().__post_init__()
         what = f"task {self.module_path}"
-        if self.timeout is not None and not (isinstance(self.timeout, int | float) and self.timeout > 0):
+        timeout = self.timeout.total_seconds() if isinstance(self.timeout, timedelta) else self.timeout
+        if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
             raise InvalidTask(f"{what}: timeout is {self.timeout!r}; give more than 0 seconds")
         if not isinstance(self.retry_rules, Mapping) or not all(map(_is_rule, self.retry_rules.items())):
             raise InvalidTask(

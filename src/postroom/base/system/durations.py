@@ -1,0 +1,13 @@
+"""Durations, which users give as seconds or as a ``timedelta``, and which Postroom keeps as seconds."""
+
+from datetime import timedelta
+from typing import TypeVar
+
+T = TypeVar("T")
+
+Duration = float | timedelta
+
+
+def in_seconds(value: timedelta | T) -> float | T:
+    """Returns a timedelta as seconds, and any other value unchanged, for the caller to validate."""
+    return value.total_seconds() if isinstance(value, timedelta) else value
