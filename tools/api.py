@@ -24,12 +24,18 @@ CALLED_CLASSES = {
 }
 METHODS_FROM = {
     "Job": ("extensions.enqueuer.Enqueuer", "extensions.observer.Observer"),
-    "PostroomMixin": ("testing.room.Room",),
+    "PostroomMixin": ("testing.room.PostroomFixture",),
 }
-MEMBERS = {"Queue": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)}
+MEMBERS = {"Queue": (), "PostroomFixture": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)}
 """The members to show, for the classes whose others are internal or documented elsewhere."""
 
-ALIASES = {"QueueLike": "Queue | Job | str", "Pause": "float | timedelta | datetime", "Missed": "str"}
+ALIASES = {
+    "Duration": "float | timedelta",
+    "JobState": "str",
+    "QueueLike": "Queue | Job | str",
+    "Pause": "float | timedelta | datetime",
+    "Missed": "str",
+}
 
 
 def directives(pages: Iterable[Path]) -> dict[str, str]:

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from postroom.extensions.output.writer import write_output
     from postroom.extensions.output_reader import Chunk
     from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
+    from postroom.operate.events.find import FoundJob, FoundJobs, afind_jobs, find_jobs
     from postroom.operate.events.flows import Flow, list_flows, rewind_flow
     from postroom.operate.health.figures import QueueFigures, queue_figures
 
@@ -61,6 +62,8 @@ __all__ = [
     "EventCancelled",
     "EventStatus",
     "Flow",
+    "FoundJob",
+    "FoundJobs",
     "Job",
     "NeedsNewerCode",
     "Progress",
@@ -79,6 +82,7 @@ __all__ = [
     "Worker",
     "acancel_event",
     "aevent_status",
+    "afind_jobs",
     "anotify_flow",
     "aqueue_json_publish",
     "aqueue_json_publish_many",
@@ -93,6 +97,7 @@ __all__ = [
     "current_event",
     "current_events",
     "event_status",
+    "find_jobs",
     "flow",
     "idempotency_key",
     "job",
@@ -146,6 +151,7 @@ _LATE = {
     "extensions.output.writer": ("write_output",),
     "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),
     "operate.health.figures": ("QueueFigures", "queue_figures"),
+    "operate.events.find": ("FoundJob", "FoundJobs", "afind_jobs", "find_jobs"),
     "operate.events.flows": ("Flow", "list_flows", "rewind_flow"),
     "core.queues.dead_letter": ("DeadLetter", "on_buried"),
     "core.queues.lifespan": ("lifespan",),

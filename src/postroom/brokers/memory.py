@@ -262,6 +262,12 @@ class MemoryBroker(Broker):
         with self.lock:
             return sum(len(self.queue(name).delayed) for name in self._queues)
 
+    def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+        with self.lock:
+            held = [copied(event.message) for session in self.sessions for event in session.held[queue].values()]
+        if state is not EventState.READY or not any(visit(Browsed(EventState.IN_HAND, event)) for event in held):
+            super().browse(queue, state, visit)
+
     def peek(self, queue: str, limit: int) -> list[Message]:
         with self.lock:
             return [copied(event.message) for event in self.queue(queue).ready[:limit]]

@@ -38,7 +38,8 @@ T = TypeVar("T")
 class Commits:
     """Implements ``runtime.database.TestRelay``. Any thread may use it."""
 
-    def __init__(self, run_workers: Callable[[], None]) -> None:
+    def __init__(self, run_workers: Callable[[], None], commit: Callable[[], None]) -> None:
+        self.commit = commit
         self.run_workers = run_workers
         self._lock = threading.RLock()
         self._writes: list[Write] = []

@@ -10,11 +10,11 @@ from postroom.base.system.windows import refuse_windows
 from . import fault_mode
 
 if TYPE_CHECKING:
-    from .room import Room
+    from .room import PostroomFixture
 
 
 @pytest.fixture
-def postroom(request: pytest.FixtureRequest) -> "Iterator[Room]":
+def postroom(request: pytest.FixtureRequest) -> "Iterator[PostroomFixture]":
     """Replaces the broker by empty queues in memory. Has ``published(queue)`` and ``drain()``."""
     refuse_windows()
     from .room import open_room

@@ -60,8 +60,9 @@ class Outcome(Struct, frozen=True):
     reason: str
 
 
-class Room:
-    """The queues as a test sees them. They are empty at its start and deleted at its end."""
+class PostroomFixture:
+    """The type of the pytest fixture ``postroom``, as in ``def test_invite(postroom: PostroomFixture)``. It has the
+    methods of ``PostroomMixin``. Its queues are empty at the start of a test, and deleted at its end."""
 
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
@@ -70,7 +71,7 @@ class Room:
         self._outcomes: list[Outcome] = []
         self._revoked: list[str] = []
         self._transaction = TestTransaction()
-        self.commits = Commits(self._run_workers)
+        self.commits = Commits(self._run_workers, self._commit)
         self._running_workers = threading.Lock()
         self._pid = os.getpid()
 
@@ -193,6 +194,10 @@ class Room:
     def _commit(self) -> None:
         self._transaction.commit()
         self.commits.publish()
+
+
+Room = PostroomFixture
+"""Its name inside Postroom."""
 
 
 class _Runtime(Runtime):

@@ -154,6 +154,9 @@ class TestRelay(Protocol):
     def on_loop(self, act: Callable[[], T]) -> T:
         """Calls a function where it can use the test's async connections. Raises PostroomError."""
 
+    def commit(self) -> None:
+        """Publishes what the test has committed, and acts as if the transaction of Django's TestCase had too."""
+
     def run_workers(self) -> None:
         """Drains the test's queues for a caller that waits for a result. It raises no exception of a worker."""
 

@@ -14,7 +14,7 @@ from django.core.mail import send_mail
 from django.test import Client
 from django.utils.html import escape
 
-from postroom import Bury, Queue, assign_queue, queue_json_publish
+from postroom import Bury, Queue, assign_queue, find_jobs, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import CancelOutcome
@@ -353,3 +353,22 @@ def test_events_are_shown_by_name(root: Client, postroom: Any) -> None:
     record = MetricsRecord("h", 1, time.time(), {"orders": Counts(7)}, {"orders": {"shop.mail": Outcomes(7)}})
     broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
     eventually(lambda: 'name=shop.mail">7</a>' in text(root, urls.reverse("postroom:queue", args=["orders"])))
+
+
+def test_the_token_is_checked_without_the_middleware(postroom: Any, settings: Any) -> None:
+    settings.MIDDLEWARE = [name for name in settings.MIDDLEWARE if "Csrf" not in name]
+    browser = Client(enforce_csrf_checks=True)
+    browser.force_login(User.objects.create_superuser("grace"))
+    queue_json_publish(orders, "one")
+    page = "/queues/queue/orders/"
+    for path in (page, "/errors/", "/errors/1/", "/slow-queries/1/", "/push/"):
+        assert browser.post(path, {"pause": "1"}).status_code == 403, path
+    assert not broker().figures("orders").paused
+    token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', browser.get(page).text)[0]
+    assert browser.post(page, {"pause": "1", "csrfmiddlewaretoken": token}).status_code == 302
+    assert broker().figures("orders").paused
+
+
+def test_find_jobs_sees_what_the_tests_transaction_has_published(postroom: Any) -> None:
+    event = queue_json_publish(orders, "one")
+    assert [found.id for found in find_jobs(orders)] == [event]

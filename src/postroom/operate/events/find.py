@@ -1,0 +1,207 @@
+"""``find_jobs``: the search of ``search.py`` for applications, by a job and its arguments."""
+
+import logging
+from collections.abc import Collection, Iterator, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, Literal, get_args
+
+from msgspec import Struct
+
+from postroom.base.formatting import counted
+from postroom.base.system.durations import in_seconds
+from postroom.base.system.threads import refuse_on_a_loop
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue, QueueLike
+from postroom.core.runtime import runtime
+from postroom.errors import PostroomError
+
+from .find_arguments import ArgumentFilter
+from .search import SearchHit, SearchQuery, outbox_gaps, search_events
+
+log = logging.getLogger("postroom")
+
+JobState = Literal["delayed", "ready", "running", "waiting", "dead"]
+JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
+
+_STATES_OF_EVENTS: Final[dict[str, JobState]] = {state: state for state in JOB_STATES}
+_STATES_OF_FLOWS: Final[dict[str, JobState]] = {**_STATES_OF_EVENTS, "sleeping": "delayed"}
+
+
+class FoundJob(Struct, frozen=True):
+    """A job or a flow that ``find_jobs`` has found.
+
+    Attributes:
+        id: The id that ``enqueue`` has returned.
+        queue: The name of its queue.
+        name: The name of its job if the queue is shared, or else the one that it was enqueued with, if any.
+        state: ``delayed``, ``ready``, ``running``, ``waiting`` or ``dead``, as in ``EventStatus``.
+        arguments: Its arguments by name, or the payload of a ``Queue``, as JSON data with secrets masked. None if
+            they cannot be read.
+    """
+
+    id: str
+    queue: str
+    name: str
+    state: JobState
+    arguments: Any
+
+
+class FoundJobs(Struct, frozen=True):
+    """The result of ``find_jobs``. Iterating over it gives each ``FoundJob``.
+
+    It is true if a job was found, and false if there is none. If an incomplete search has found nothing, the answer
+    is unknown, so testing its truth raises PostroomError.
+
+    Attributes:
+        jobs: The jobs that were found, in no particular order.
+        gaps: A sentence for each part that was not searched.
+    """
+
+    jobs: list[FoundJob]
+    gaps: list[str]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether everything was searched. Otherwise more jobs may match."""
+        return not self.gaps
+
+    def __iter__(self) -> Iterator[FoundJob]:
+        return iter(self.jobs)
+
+    def __len__(self) -> int:
+        return len(self.jobs)
+
+    def __bool__(self) -> bool:
+        if self.gaps and not self.jobs:
+            raise PostroomError(
+                f"find_jobs cannot tell whether such a job exists, so check is_complete first. {' '.join(self.gaps)}"
+            )
+        return bool(self.jobs)
+
+
+def find_jobs(
+    queue: QueueLike,
+    arguments: Mapping[str, Any] | None = None,
+    *,
+    states: JobState | Collection[JobState] = JOB_STATES,
+    limit: int = 1000,
+    timeout: float | timedelta = 10.0,
+) -> FoundJobs:
+    """Returns ``FoundJobs`` with the jobs or flows that have these arguments, and that are unfinished or dead.
+
+    It reads the whole queue, and changes nothing. It is no snapshot: a job that changes its state meanwhile can be
+    missed. Jobs of uncommitted transactions are not found. An incomplete search is logged as a warning.
+
+    Args:
+        queue: A job, a flow, a ``Queue`` or a name. For a job on a shared queue, only its own calls are found.
+        arguments: The values that arguments, or fields of the payload, must be equal to: ``{"customer": 7}``.
+            ``"order.customer"`` names a field of an argument. An argument that a call has left out has its default.
+        states: One state of ``FoundJob``, or several. Default: all.
+        limit: The most jobs to return. If more match, the search is incomplete.
+        timeout: Seconds or a ``timedelta`` after which the search stops, and is incomplete.
+
+    Raises:
+        UnknownQueue: No queue has this name.
+        BrokerError: The broker is unavailable.
+        PostroomError: The job has no such argument, a value is a secret, an option is invalid, or the call would
+            block a running event loop.
+    """
+    refuse_on_a_loop("find_jobs", "afind_jobs")
+    return _Finder(registry.find_queue(queue), arguments, states, limit, timeout).find()
+
+
+async def afind_jobs(
+    queue: QueueLike,
+    arguments: Mapping[str, Any] | None = None,
+    *,
+    states: JobState | Collection[JobState] = JOB_STATES,
+    limit: int = 1000,
+    timeout: float | timedelta = 10.0,
+) -> FoundJobs:
+    """Finds jobs like ``find_jobs``, from async code."""
+    import asyncio
+
+    find = partial(find_jobs, queue, arguments, states=states, limit=limit, timeout=timeout)
+    if (test := runtime.current().test_relay) is not None:
+        return await test.call_in_thread(find)
+    return await asyncio.to_thread(find)
+
+
+class _Finder:
+    """One call of ``find_jobs``. Raises PostroomError for an invalid option."""
+
+    def __init__(
+        self,
+        queue: Queue[Any],
+        arguments: Mapping[str, Any] | None,
+        states: str | Collection[str],
+        limit: int,
+        timeout: float | timedelta,
+    ) -> None:
+        self._queue = queue
+        self._what = f"find_jobs({queue.job or queue.name!r})"
+        self._filter = ArgumentFilter(self._what, queue, {} if arguments is None else arguments)
+        self._states = {states} if isinstance(states, str) else set(states)
+        self._limit = limit
+        self._seconds: float = in_seconds(timeout)
+        self._found: dict[str, FoundJob] = {}
+        self._undecided: set[str] = set()
+        self._held: set[str] = set()
+        self._has_more = False
+        if not self._states or not self._states.issubset(JOB_STATES):
+            raise PostroomError(f"{self._what}: states is {states!r}; give some of {', '.join(JOB_STATES)}")
+        if not isinstance(limit, int) or limit < 1:
+            raise PostroomError(f"{self._what}: limit is {limit!r}; give a whole number from 1")
+        if not isinstance(self._seconds, int | float) or not self._seconds > 0:
+            raise PostroomError(f"{self._what}: timeout is {timeout!r}; give seconds or a timedelta, more than 0")
+
+    def find(self) -> FoundJobs:
+        # The outbox comes first, because a job moves from there to the broker.
+        gaps = self._outbox_gaps()
+        query = SearchQuery(queue=self._queue.name, name=self._queue.job, states=self._searched_states())
+        gaps += search_events(runtime.broker(), query, 0, self._seconds, self._collect).gaps
+        if self._undecided:
+            number = counted(len(self._undecided), "job")
+            gaps.append(f"The arguments of {number} could not be compared, because they are secret or unreadable.")
+        if self._held:
+            gaps.append(f"Workers that have not answered hold {counted(len(self._held), 'job')}, which may be ready.")
+        if self._has_more:
+            gaps.append(f"More jobs match than the limit of {self._limit:,}.")
+        if gaps:
+            log.warning("%s is incomplete. %s", self._what, " ".join(gaps))
+        return FoundJobs(list(self._found.values()), gaps)
+
+    def _outbox_gaps(self) -> list[str]:
+        if (test := runtime.current().test_relay) is not None:
+            test.commit()
+            return []
+        return [] if self._states == {"dead"} else outbox_gaps(self._queue.name)
+
+    def _searched_states(self) -> tuple[str, ...]:
+        """Returns the states of ``SearchQuery`` in which the wanted jobs may be."""
+        if self._filter.is_flow:  # Only its events and its stored state together tell a flow's state.
+            return ("delayed", "ready", "running", "dead", "flow")
+        searched = self._states - {"waiting"}
+        if searched & {"ready", "running"}:  # A job that a worker holds may be either.
+            searched |= {"ready", "running"}
+        return tuple(searched)
+
+    def _collect(self, hit: SearchHit) -> bool:
+        """Keeps a hit if it is wanted. Returns False, so that the search does not keep it too."""
+        state = _STATES_OF_FLOWS.get(hit.detail) if hit.state == "flow" else _STATES_OF_EVENTS.get(hit.state)
+        if hit.queue != self._queue.name or hit.timer_of or state is None:
+            return False
+        if state not in self._states:
+            may_be_ready = hit.state == "running" and not hit.host  # No worker has said that it runs.
+            if may_be_ready and "ready" in self._states and self._filter.matches(hit) is not False:
+                self._held.add(hit.id)
+            return False
+        matches = self._filter.matches(hit)
+        if matches is None:
+            self._undecided.add(hit.id)
+        elif matches and hit.id not in self._found and len(self._found) >= self._limit:
+            self._has_more = True
+        elif matches:
+            self._found[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, self._filter.shown(hit))
+        return False

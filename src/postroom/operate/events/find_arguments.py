@@ -1,0 +1,127 @@
+"""Compares the arguments of stored jobs with the values that ``find_jobs`` was given. It decrypts no secret."""
+
+import time
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+from postroom.base.signals import NeedsNewerCode
+from postroom.base.system.annotations import signature
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, parse, to_json
+from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.message import Message
+from postroom.base.wire.secret import MASK, attributes_of, secrets_in
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
+from postroom.errors import PostroomError, did_you_mean
+
+from .search import SearchHit
+
+_MISSING: Final = object()
+
+
+class ArgumentFilter:
+    """``wanted`` has values by the dotted paths of arguments. Raises PostroomError, which begins with ``what``, if no
+    job of the queue can have them."""
+
+    def __init__(self, what: str, queue: Queue[Any], wanted: Mapping[str, Any]) -> None:
+        assignment = registry.find_assignment(queue.name)
+        if assignment is not None:
+            assignment = assignment.jobs.get(queue.job, assignment)
+        self.is_flow = assignment is not None and "flows" in assignment.extensions
+        function = None if assignment is None else getattr(assignment.target, "function", None)
+        parameters = [] if function is None else list(signature(function).parameters.values())
+        if self.is_flow:
+            del parameters[:1]  # the Run
+        self._queue = queue
+        self._defaults = {given.name: given.default for given in parameters if given.default is not given.empty}
+        # The payload of a flow with one parameter is that argument itself.
+        self._only_name = parameters[0].name if self.is_flow and len(parameters) == 1 else None
+        names = _field_names(queue.payload) if function is None else [parameter.name for parameter in parameters]
+        _check(what, wanted, names)
+        self._wanted = [(path.split("."), value, _as_json(value)) for path, value in wanted.items()]
+
+    def matches(self, hit: SearchHit) -> bool | None:
+        """Returns whether the job has the wanted values, as its function gets them or as they are stored. Returns
+        None if that is unknown."""
+        if not self._wanted:
+            return True
+        stored = self.shown(hit)
+        if stored is None:
+            return None
+        decoded = self._decoded(hit)
+        is_known = True
+        for path, value, json_value in self._wanted:
+            stored_value = _value_at(stored, path)
+            if _equal(stored_value, json_value) or _equal(_value_at(decoded, path), value):
+                continue
+            if MASK not in repr(stored_value) and (decoded is not _MISSING or stored_value is not _MISSING):
+                return False
+            is_known = False
+        return True if is_known else None
+
+    def shown(self, hit: SearchHit) -> Any:
+        """Returns the job's arguments as JSON data with secrets masked, or None if they cannot be read."""
+        try:
+            payload = parse(masked_json(hit.body or b""))
+        except BadBody:
+            return None
+        if self._only_name is not None:
+            return {self._only_name: payload}
+        if isinstance(payload, dict):  # A flow adds a field of its own to the jobs that it calls.
+            return {name: value for name, value in payload.items() if not name.startswith(h.PREFIX)}
+        return payload
+
+    def _decoded(self, hit: SearchHit) -> Any:
+        """Returns the arguments as a worker would get them, but with masks for secrets, or else ``_MISSING``."""
+        body = masked_json(hit.body or b"")
+        try:
+            if h.number(hit.headers, h.VERSION, 1) < self._queue.version:
+                payload = self._queue.decode(Message(hit.id, body, hit.headers, 0.0), time.time)
+            else:
+                payload = self._queue.codec.decode(body)
+        except (BadBody, NeedsNewerCode):
+            return _MISSING
+        if self._only_name is not None:
+            return {self._only_name: payload}
+        return {**self._defaults, **payload} if isinstance(payload, dict) else payload
+
+
+def _field_names(payload_type: Any) -> Collection[str] | None:
+    """Returns the fields of a payload's type, or None if it may have any."""
+    if hasattr(payload_type, "__required_keys__"):
+        return [*payload_type.__required_keys__, *payload_type.__optional_keys__]
+    for attribute in ("__struct_fields__", "__dataclass_fields__", "model_fields"):
+        if hasattr(payload_type, attribute):
+            return list(getattr(payload_type, attribute))
+    return None
+
+
+def _check(what: str, wanted: object, names: Collection[str] | None) -> None:
+    if not isinstance(wanted, Mapping) or not all(isinstance(path, str) for path in wanted):
+        raise PostroomError(f'{what} takes arguments by their names, such as {{"customer": 7}}')
+    for path, value in wanted.items():
+        name = path.partition(".")[0]
+        if names is not None and name not in names:
+            raise PostroomError(f"{what}: there is no argument {name!r}{did_you_mean(name, list(names))}")
+        if list(secrets_in(value)):
+            raise PostroomError(f"{what}: {path!r} is a secret, which is stored encrypted; give another argument")
+
+
+def _as_json(value: Any) -> Any:
+    try:
+        return parse(to_json(value))
+    except (BadBody, TypeError, ValueError, OverflowError, RecursionError):
+        return value
+
+
+def _value_at(value: Any, path: list[str]) -> Any:
+    for name in path:
+        fields = value if isinstance(value, dict) else attributes_of(value)
+        value = fields.get(name, _MISSING)
+    return value
+
+
+def _equal(first: Any, second: Any) -> bool:
+    """Compares like ``==``, except that True is not 1."""
+    return isinstance(first, bool) == isinstance(second, bool) and bool(first == second)
