@@ -147,7 +147,7 @@ def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker
     seen = browse(EventState.READY)
     assert [each.message.id for each in seen if each.state is EventState.READY] == ids(sent[2:])
     held = [each.message.id for each in seen if each.state is EventState.IN_HAND]
-    assert held == (ids(sent[:2]) if site.can.shows_events and site.other_processes else [])
+    assert held == (ids(sent[:2]) if site.can.shows_events else [])
     assert {each.message.id for each in browse(EventState.DELAYED)} == set(ids(later))
     assert [each.message.id for each in browse(EventState.DEAD, 2)] == ids(dead[:2])
     eventually(lambda: broker.figures(queue).dead == 3, "all dead letters are still there")
