@@ -5,6 +5,7 @@ import inspect
 import re
 from datetime import timedelta
 from importlib import import_module
+from typing import get_overloads
 
 import pytest
 
@@ -25,6 +26,8 @@ def public_callables():
         for name in () if path.startswith(NEED_DJANGO) else sorted(names):
             public = getattr(import_module(path), name)
             yield name, public
+            if inspect.isfunction(public):
+                yield from ((name, overload) for overload in get_overloads(public))
             for method, function in inspect.getmembers(public, inspect.isfunction):
                 if not method.startswith("_"):
                     yield f"{name}.{method}", function
@@ -51,7 +54,8 @@ def test_each_parameter_that_takes_seconds_takes_a_timedelta():
         for parameter, annotation in annotations_of(function).items()
         if parameter not in NOT_DURATIONS and re.search(r"\b(float|Duration)\b", str(annotation))
     }
-    assert {"Retry(after=)", "Job.with_options(delay=)", "Run.sleep(seconds=)"} <= durations.keys()
+    del durations["RetryRule(backoff=)"]  # It is annotated as the attribute, which is seconds. See the next test.
+    assert {"job(every=)", "Retry(after=)", "Job.with_options(delay=)", "Run.sleep(seconds=)"} <= durations.keys()
     assert [name for name, annotation in durations.items() if not re.search("timedelta|Duration", annotation)] == []
 
 
