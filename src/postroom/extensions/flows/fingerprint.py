@@ -8,7 +8,8 @@ move to another module while flows wait, unless ``Run.all`` calls it.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -21,13 +22,17 @@ _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 OPAQUE: Final = "?"
 """The path of a field that is present if the arguments contain an object of which only the type is hashed."""
 
+Revealed = Mapping[int, Any]
+"""The secrets that are to be hashed as plain values, by their ``id``."""
+
 
 class Details(Struct, frozen=True, omit_defaults=True):
     """``fields`` has a hash for each field of the arguments, by its path. ``function`` is the identity of the
     function, even if the step has a name of its own, and empty for a parallel step. ``names`` are the bare names of
     the functions that the step calls. ``findable``: the function could be found at its location. For a parallel step,
     ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow. ``calls`` names the
-    functions of the first items of ``Run.all``, and ``children_by_item`` has the queues of those that are flows."""
+    functions of the first items of ``Run.all``, and ``children_by_item`` has the queues of those that are flows.
+    ``jobs`` has the locations of the jobs that are named differently from their functions, by their names."""
 
     fields: dict[str, str] = {}
     function: str = ""
@@ -37,6 +42,7 @@ class Details(Struct, frozen=True, omit_defaults=True):
     children: str = ""
     calls: list[str] = []
     children_by_item: dict[int, str] = {}
+    jobs: dict[str, str] = {}
 
     @property
     def child_queues(self) -> set[str]:
@@ -91,7 +97,6 @@ def _stand_in(value: Any) -> Any:
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_stand_in, order="deterministic").encode
-_encode_as_before: Final = msgspec.json.Encoder(enc_hook=_type_name, order="deterministic").encode
 
 
 def _digest(encode: Callable[[Any], bytes], arguments: Any) -> str:
@@ -113,9 +118,13 @@ def call_digest_of(arguments: tuple[Sequence[Any], Any] | list[Any]) -> str:
     return digest_of([arguments, sorted(type(each).__name__ for each in values)])
 
 
-def first_version_digest_of(arguments: Any) -> str:
+def first_version_digest_of(arguments: Any, revealed: Revealed) -> str:
     """Returns the hash that release 0.2 has stored for these arguments."""
-    return _digest(_encode_as_before, arguments)
+
+    def stand_in(value: Any) -> Any:
+        return value.get_secret_value() if id(value) in revealed else _type_name(value)
+
+    return _digest(msgspec.json.Encoder(enc_hook=stand_in, order="deterministic").encode, arguments)
 
 
 def field_hashes(arguments: Any, digest: str) -> dict[str, str]:
@@ -123,9 +132,30 @@ def field_hashes(arguments: Any, digest: str) -> dict[str, str]:
     ``digest`` is their ``call_digest_of``."""
     if digest and type(arguments) is tuple and not arguments[1] and _SCALARS.issuperset(map(type, arguments[0])):
         return {"": digest}
+    return _hashes_by_path(arguments, digest, {})
+
+
+def revealed_field_hashes(arguments: Any, revealed: Revealed) -> dict[str, str]:
+    """Returns the ``field_hashes`` that the arguments had while these secrets were plain values. Never store them."""
+    if type(arguments) is tuple and not arguments[1]:
+        values = [_plain(value, revealed) for value in arguments[0]]
+        if _SCALARS.issuperset(map(type, values)) and (digest := call_digest_of((values, {}))):
+            return {"": digest}
+    return _hashes_by_path(arguments, "", revealed)
+
+
+def _plain(value: Any, revealed: Revealed) -> Any:
+    return value.get_secret_value() if id(value) in revealed else value
+
+
+def _sort_key(revealed: Revealed, value: Any) -> str:
+    return repr(_plain(value, revealed))
+
+
+def _hashes_by_path(arguments: Any, digest: str, revealed: Revealed) -> dict[str, str]:
     parts: defaultdict[str, list[str]] = defaultdict(list)
     try:
-        _collect(arguments, "", parts)
+        _collect(arguments, "", parts, revealed)
     except (RecursionError, TypeError, ValueError, OverflowError):
         return {"": digest, OPAQUE: ""}
     return {path: _hash(ascii(values).encode(), 6) for path, values in parts.items()}
@@ -138,23 +168,25 @@ def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
     return fewer.items() <= more.items()
 
 
-def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]") -> None:
+def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]", revealed: Revealed) -> None:
     here = parts[path]
+    if revealed:
+        value = _plain(value, revealed)
     if type(value) in _SCALARS:
         here.append(repr(value))
     elif isinstance(value, dict):
         here.append(f"{{{len(value)}")
         for key in sorted(value, key=repr):
-            _collect(key, path, parts)
-            _collect(value[key], path, parts)
+            _collect(key, path, parts, revealed)
+            _collect(value[key], path, parts, revealed)
     elif type(value) not in (list, tuple) and (fields := fields_of(value)):
         here.append(type(value).__name__)
         for name, field in fields.items():
-            _collect(field, f"{path}.{name}", parts)
+            _collect(field, f"{path}.{name}", parts, revealed)
     elif isinstance(value, list | tuple | set | frozenset):
         here.append(f"[{len(value)}")
-        for item in value if isinstance(value, list | tuple) else sorted(value, key=repr):
-            _collect(item, path, parts)
+        for item in value if isinstance(value, list | tuple) else sorted(value, key=partial(_sort_key, revealed)):
+            _collect(item, path, parts, revealed)
     else:
         here.append(digest_of(value))
         if _encode(value).startswith(b"[") and not is_pydantic(type(value)):

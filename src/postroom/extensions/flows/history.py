@@ -13,9 +13,10 @@ A step that has reserved its idempotency key, and has no checkpoint yet, is matc
 gets the key again, and a call that could be mistaken for it is refused.
 """
 
+import heapq
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Final, NoReturn
 
@@ -26,6 +27,7 @@ from postroom.extensions.results.states import StepState
 from .fingerprint import details_in, source_in
 from .functions import exists
 from .record import BEGUN, NOTIFIED, UPCOMING, WAIT, begun_in, taken_in
+from .renamed_jobs import is_still_declared
 from .step_call import Likeness, StepCall
 
 ONCE: Final = "!"
@@ -63,6 +65,7 @@ class History:
         self._position = self._end = 0.0  # the times of the latest checkpoint that this run has passed, and of all
         self._unvisited: dict[str, Row] = {}
         self._unvisited_steps: defaultdict[str, dict[str, Row]] = defaultdict(dict)  # by the beginning of their name
+        self._bases: dict[tuple[str, str], list[str]] = {}  # of a job's checkpoints, by its base and identity
         self._highest: Counter[str] = Counter()
         self._by_identity: Counter[str | None] = Counter()
         self._called: Counter[str] = Counter()
@@ -188,8 +191,21 @@ class History:
 
     def has_checkpoint(self, call: StepCall) -> bool:
         """Returns whether ``next_step`` would certainly find a checkpoint for this call. It changes nothing."""
-        namesakes = self._unvisited_steps.get(call.base, {}).values()
-        return any(call.compare(row.source) in (Likeness.SAME, Likeness.MOVED) for row in namesakes)
+        return any(call.compare(row.source) in (Likeness.SAME, Likeness.MOVED) for row in self._namesakes(call))
+
+    def _namesakes(self, call: StepCall) -> Iterable[Row]:
+        """Returns the unvisited checkpoints that have the call's base, or one that its job had before it was renamed.
+        The earliest comes first."""
+        if not call.jobs or call.base == "all":
+            return self._unvisited_steps.get(call.base, {}).values()
+        key = call.base, call.identity
+        if key not in self._bases:
+            self._bases[key] = [
+                base
+                for base, rows in self._unvisited_steps.items()
+                if base == call.base or any(call.is_renamed_since(row.source) for row in rows.values())
+            ]
+        return heapq.merge(*(self._unvisited_steps[base].values() for base in self._bases[key]), key=lambda row: row.at)
 
     def next_step(self, call: StepCall) -> tuple[str, Row | None]:
         """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged and NeedsLookahead."""
@@ -227,12 +243,12 @@ class History:
             )
 
     def _match(self, call: StepCall) -> Row | None:
-        namesakes = self._unvisited_steps.get(call.base, {})
         compared: list[tuple[Row, Likeness]] = []
-        for row in namesakes.values():
+        for row in self._namesakes(call):
             if (likeness := call.compare(row.source)) is Likeness.SAME:
                 return row
             compared.append((row, likeness))
+        namesakes = {row.step for row, _ in compared}
         relatives = {step for name in call.names for step in self._steps_by_function.get(name, ())}
         for step in sorted(relatives):
             if step in self._unvisited and step not in namesakes:
@@ -270,7 +286,8 @@ class History:
             return
         for row in self._unvisited.values():
             source = source_in(row.source)
-            if (source.path or details_in(row.source).findable) and not exists(source.location):
+            is_gone = (source.path or details_in(row.source).findable) and not exists(source.location)
+            if is_gone and not is_still_declared(source.location, details_in(row.source)):
                 self._refuse(
                     row,
                     f"has run, and there is no function {source.location} any more. Give it this name again until "
@@ -292,5 +309,5 @@ class LenientHistory(History):
         try:
             row = self._match(call)
         except FlowChanged:
-            row = next(iter(self._unvisited_steps.get(call.base, {}).values()), None)
+            row = next(iter(self._namesakes(call)), None)
         return (call.base, None) if row is None else self._visit(row)

@@ -1,8 +1,10 @@
 """A call of a step in a replay, and whether a stored checkpoint describes the same call."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from enum import Enum, auto
 from functools import lru_cache
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -10,15 +12,19 @@ import msgspec
 from .fingerprint import (
     OPAQUE,
     Details,
+    Revealed,
     Source,
     call_digest_of,
     details_in,
     field_hashes,
     first_version_digest_of,
+    revealed_field_hashes,
     same_fields,
     source_in,
 )
+from .former_secrets import choices_to_reveal
 from .functions import LAMBDA, exists, identity_of, names_in
+from .renamed_jobs import bare_name, former_locations, jobs_among
 
 NAMED: Final = "="
 """The prefix of the identity of a step that has a name of its own."""
@@ -57,7 +63,10 @@ class StepCall:
         self.identity = (parallel or self._function) if name is None else NAMED + name
         self.location = self.identity.partition(" ")[0]
         self.digest = call_digest_of(arguments)
+        self.jobs = jobs_among(functions)
+        self._is_all = parallel == "all"
         self._functions = functions
+        self._revealed_fields: list[dict[str, str]] | None = None
         self._fields: dict[str, str] | None = None
         self._arguments = arguments
         self._old_arguments = old_arguments
@@ -88,14 +97,44 @@ class StepCall:
         """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
         Call it before the step runs, which may change its arguments."""
         findable = ":" in self.location and _is_findable(self.location)
+        jobs = {name: location for name, location in self.jobs.items() if name != bare_name(location)}
         details = Details(
-            self.fields, self._function, self.names, findable, seed, children, list(calls), children_by_item or {}
+            self.fields, self._function, self.names, findable, seed, children, list(calls), children_by_item or {}, jobs
         )
         path = self.location if findable and "<" not in self.location else ""
         return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
 
     def compare(self, text: str) -> Likeness:
-        """Compares the call with the source of a checkpoint whose name begins with its ``base``."""
+        """Compares the call with the source of a checkpoint whose name begins with its ``base``, or which
+        ``is_renamed_since``."""
+        likeness = self._compare(text)
+        if likeness is not Likeness.SAME and (former := self._former_locations(text)):
+            return self._at(former)._compare(text)
+        return likeness
+
+    def is_renamed_since(self, text: str) -> bool:
+        """Returns whether a checkpoint has called one of this call's jobs when its function had another name."""
+        return bool(self._former_locations(text))
+
+    def _former_locations(self, text: str) -> dict[str, str]:
+        if not any(name in text for name in self.jobs):
+            return {}
+        return former_locations(self.jobs, source_in(text), details_in(text))
+
+    def _at(self, former: dict[str, str]) -> "StepCall":
+        """Returns the call as it was when its jobs were at their ``former`` locations."""
+        call = copy(self)
+        if self._is_all:
+            call._arguments = [(former.get(location, location), *rest) for location, *rest in self._arguments]
+            call.digest = call_digest_of(call._arguments)
+            call._fields = None
+            call._revealed_fields = None
+        else:
+            call.location = former.get(self.location, self.location)
+            call.identity = call.location + self.identity.removeprefix(self.location)
+        return call
+
+    def _compare(self, text: str) -> Likeness:
         source = source_in(text)
         if self._has_function_of(source):
             return Likeness.SAME if self._has_arguments_of(source, text) else Likeness.OTHER_ARGUMENTS
@@ -128,7 +167,15 @@ class StepCall:
 
     def _has_arguments_of(self, source: Source, text: str) -> bool:
         if source.identity is None:
-            return source.digest == first_version_digest_of(self._old_arguments())
+            arguments = self._old_arguments()
+            choices: Iterable[Revealed] = chain([{}], choices_to_reveal(self._arguments))
+            return any(source.digest == first_version_digest_of(arguments, revealed) for revealed in choices)
         if self.digest and self.digest == source.digest:
             return True
-        return same_fields(details_in(text).fields, self.fields)
+        stored = details_in(text).fields
+        if same_fields(stored, self.fields):
+            return True
+        if self._revealed_fields is None:
+            choices = choices_to_reveal(self._arguments)
+            self._revealed_fields = [revealed_field_hashes(self._arguments, revealed) for revealed in choices]
+        return any(same_fields(stored, fields) for fields in self._revealed_fields)

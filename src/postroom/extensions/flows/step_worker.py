@@ -32,6 +32,7 @@ from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
 from .functions import function_at, is_async, location_of, result_type, typed, with_shapes_restored
 from .item_rows import ItemRows
 from .messages import Call, JobCall
+from .renamed_jobs import present_location
 from .store import FlowStore
 
 Prepared = tuple[Callable[..., Any], "partial[Any]"]
@@ -136,7 +137,7 @@ def _for_call(definition: Definition, attempt: Attempt, call: Call) -> StepWorke
 def _prepare(attempt: Attempt, call: Call) -> Prepared:
     if call.timeout:
         attempt.restart_time_limit(call.timeout)
-    function = function_at(call.function)
+    function = function_at(present_location(call.function))
     bound = typed(function, call.args, call.kwargs, call.shape)
     return function, partial(function, *bound.args, **bound.kwargs)
 

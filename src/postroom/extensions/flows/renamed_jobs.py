@@ -1,0 +1,64 @@
+"""Recognises a job or a flow whose function has been renamed, and which keeps its name with ``@job("old")``."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from postroom.extend import assignments, find_assignment
+from postroom.extensions.declared_function import declaration_of
+
+from .fingerprint import Details, Source
+from .functions import exists, location_of
+
+
+def bare_name(location: str) -> str:
+    """Returns the name of the function at a location, without its module and its class."""
+    return location.rpartition(":")[2].rpartition(".")[2]
+
+
+def jobs_among(functions: Iterable[Callable[..., Any]]) -> dict[str, str]:
+    """Returns the locations of those functions that are jobs or flows, by their declared names."""
+    return {
+        job.queue.job or job.queue.name: location_of(function)
+        for function in functions
+        if (job := declaration_of(function)) is not None
+    }
+
+
+def former_locations(jobs: Mapping[str, str], source: Source, details: Details) -> dict[str, str]:
+    """Returns where a checkpoint has called those of the ``jobs`` that have been renamed, by their present
+    location."""
+    locations = {}
+    for name, location in jobs.items():
+        if name in details.jobs:
+            former = details.jobs[name]
+        elif bare_name(source.location) == name:
+            former = source.location
+        elif name in details.names and bare_name(location) not in details.names:
+            former = location.removesuffix(bare_name(location)) + name  # ``Run.all`` stores only bare names
+        else:
+            continue
+        if former != location and not exists(former):
+            locations[location] = former
+    return locations
+
+
+def is_still_declared(location: str, details: Details) -> bool:
+    """Returns whether a job has the name of the one that a checkpoint has called at this location."""
+    name = next((name for name, stored in details.jobs.items() if stored == location), bare_name(location))
+    for queue, assignment in assignments().items():
+        if name in assignment.jobs or (name == queue and hasattr(assignment.target, "function")):
+            return True
+    return False
+
+
+def present_location(location: str) -> str:
+    """Returns the location of a parallel step's function. It differs if that is a job without options, which has
+    been renamed within its module since the step was published."""
+    assignment = find_assignment(bare_name(location))
+    function = None if assignment is None else getattr(assignment.target, "function", None)
+    job = declaration_of(function)
+    if job is None or job.has_own_queue:
+        return location
+    present = location_of(job.function)
+    is_in_same_module = present.partition(":")[0] == location.partition(":")[0]
+    return present if is_in_same_module and not exists(location) else location
