@@ -29,7 +29,7 @@ from postroom.extensions.results.states import ENDED, FlowState, StepState
 from .failure import CANCELLED, Abandoned, Failure
 from .fingerprint import Details, details_in
 from .item_rows import ItemRows, is_complete
-from .machine import Action, Delivered, Input, transition, wake_up_token
+from .machine import Action, Delivered, Dropped, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
 from .record import NOTIFIED, SUSPENDED, TOMBSTONE, Record, Stored, stored_in
 
@@ -100,6 +100,17 @@ class FlowStore:
             if found == row:  # the write has succeeded, and was repeated because its answer was lost
                 return after, action
             stored = None if found is None else stored_in(found)
+
+    def cancel_dead_child(self, letter: Message) -> bool:
+        """Cancels the child flow whose dead letter has been dropped, and returns whether there was one. If it were
+        forgotten, a requeue of its parent would start it again, and repeat its finished steps."""
+        row = self.results.one(letter.id)
+        if row is None or row.state != FlowState.DEAD:
+            return False
+        _, action = self.apply(letter.id, stored_in(row), Dropped(letter), MAX_RETENTION)
+        if action is Action.REPORT:
+            self.results.forget_steps(letter.id)
+        return True
 
     def leave_tombstone(self, flow: str) -> None:
         """Records that the broker has deleted the event of a flow that had not begun. A consumer that has lost its

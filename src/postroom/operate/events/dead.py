@@ -23,6 +23,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.publish.publish import queue_json_publish
 from postroom.errors import BrokerError, PostroomError, WrongPayload
+from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
 
@@ -290,12 +291,12 @@ def sweep(
     ids: Collection[str] | None = None,
 ) -> Counter[SweepAction]:
     """Calls ``judge`` with each dead letter of these queues, or only with those that have one of the ``ids``, and
-    applies the action that it returns; None keeps the letter. A dead flow is forgotten when its letter is dropped.
-    Returns how many letters got each action. Raises BrokerError."""
+    applies the action that it returns; None keeps the letter. A dead flow is forgotten when its letter is dropped,
+    and a child flow is cancelled. Returns how many letters got each action. Raises BrokerError."""
     counts: Counter[SweepAction] = Counter()
     seen = 0
 
-    def judged(queue: str, dropped: list[str] | None, message: Message) -> SweepAction:
+    def judged(queue: str, dropped: list[str] | None, children: list[Message], message: Message) -> SweepAction:
         nonlocal seen
         seen += 1
         if seen % 100 == 0:
@@ -303,16 +304,20 @@ def sweep(
         action = judge(queue, message) or SweepAction.KEEP
         if action is SweepAction.DROP and dropped is not None:
             dropped.append(message.id)
+            if h.STEP in message.headers:
+                children.append(message)
         return action
 
     for queue in queues:
         stored = results_beside(broker, queue)
         flows = stored is not None and stored.has_any()
         dropped: list[str] = []
-        decide = partial(judged, queue, dropped if flows else None)
+        children: list[Message] = []
+        decide = partial(judged, queue, dropped if flows else None, children)
         counts.update(
             broker.sweep_dead(queue, decide) if ids is None else broker.sweep_dead_by_id(queue, ids, decide)
         )
+        cancelled = {child.id for child in children if FlowStore(queue, broker).cancel_dead_child(child)}
         if stored is not None:
-            stored.forget_dead(dropped)
+            stored.forget_dead([event_id for event_id in dropped if event_id not in cancelled])
     return counts
