@@ -16,7 +16,7 @@ import httpx
 import requests
 import trustme
 
-from postroom import AsyncRun, Queue, TimeLimitReached, assign_queue, flow
+from postroom import AsyncRun, Queue, Run, StepFailed, TimeLimitReached, assign_queue, flow
 from postroom.extend import current_attempt
 
 from .acts import note
@@ -157,6 +157,20 @@ assign_queue(Queue("blocked_alone", str, max_attempts=1), timeout=0.5, dedicated
 def forgetful(event: str) -> None:
     """The exception arrives while Python finalizes the socket, which drops it."""
     socket.create_connection(silent()).recv(1)
+
+
+def read_answer(way: str) -> str:
+    return socket.create_connection(silent()).recv(1).decode()
+
+
+@flow(timeout=0.5, max_attempts=1, concurrency=2)
+def forgetful_flow(run: Run, way: str) -> None:
+    try:
+        run.each(read_answer, [way]) if way == "each" else run.step(read_answer, way)
+    except StepFailed as failed:
+        run.step(note, "ended", n=failed.error)
+    else:
+        run.step(note, "ended", n="an empty answer")
 
 
 @assign_queue(Queue("careful", str, max_attempts=1), timeout=0.5)

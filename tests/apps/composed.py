@@ -117,6 +117,19 @@ def shipping(run: Run, body: str, attempts: int | None = None, parallel: bool = 
         run.step(note, "refunded", n=failed.error)
 
 
+@job(max_attempts=2, backoff=0.1)
+def crash_as_job(number: int) -> None:
+    crash(number)
+
+
+@flow
+def shipping_by_job(run: Run) -> None:
+    try:
+        run.step(crash_as_job, 1)
+    except StepFailed as failed:
+        run.step(note, "refunded", n=failed.error)
+
+
 def ship(pause: float) -> None:
     note("begin")
     for _ in range(round(20 / pause)):

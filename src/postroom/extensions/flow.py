@@ -217,6 +217,11 @@ def _check(given: DeclareFlow, target: Any) -> None:
             f"flow {name} cannot have order_by or unique_by, because its event comes again each time that it "
             "resumes. To start only one flow for a key, enqueue it with with_options(event_id=…)"
         )
+    if _is_async(target) and not inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is Run:
+        raise DeclarationError(
+            f"flow {name} is a plain function with an async decorator, so nothing would await its steps: write "
+            f"async def {name}(run: AsyncRun, …), or use a plain decorator"
+        )
     allowed = (Run, AsyncRun, Any) if _is_async(target) else (Run, Any)
     if not signature(target).parameters or _run_type(target) not in allowed:
         raise DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, …)")

@@ -114,3 +114,13 @@ def test_a_job_that_misses_the_exception_does_not_succeed_with_the_empty_answer(
     stage.consumer("--queue", "forgetful", app=APP)
     stage.until(lambda: stage.empty("forgetful"))
     assert ["TimeLimitReached" in reason for reason in stage.reasons("forgetful").values()] == [True, True]
+
+
+@pytest.mark.slow
+def test_a_step_that_misses_the_exception_does_not_checkpoint_the_empty_answer(stage: Stage) -> None:
+    code = f"from {APP} import forgetful_flow as flow; flow.enqueue('step'); flow.enqueue('each')"
+    assert stage.fork("-c", code).wait() == 0, stage.log()
+    stage.consumer("--queue", "forgetful_flow", app=APP)
+    stage.until(lambda: len(stage.ns("ended")) == 2)
+    assert stage.ns("ended") == ["TimeLimitReached"] * 2
+    assert not stage.dead("forgetful_flow.steps")

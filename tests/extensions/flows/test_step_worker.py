@@ -258,6 +258,17 @@ def test_the_last_failure_of_a_step_that_kills_its_executor_raises(simulated, bo
     simulated.consumer("--queue", "shipping", "--kill-after", "0.3", app=APP)
     simulated.until(lambda: shipping.status(flow_id).state == "done", 120)
     assert (len(simulated.ns("begin")), simulated.ns("refunded")) == (runs, [error])
+    assert not simulated.dead("shipping.steps")
+
+
+def test_a_job_that_kills_its_executor_leaves_no_dead_letter_if_its_flow_compensates(simulated):
+    shipping = importlib.import_module(APP).shipping_by_job
+    flow_id = shipping.enqueue()
+    simulated.consumer("--queue", "shipping_by_job", "--queue", "crash_as_job", app=APP)
+    simulated.until(lambda: shipping.status(flow_id).state == "done", 120)
+    simulated.until(lambda: simulated.empty("crash_as_job"))
+    assert simulated.ns("refunded") == ["its executor was killed by signal SIGSEGV"]
+    assert not simulated.dead("crash_as_job")
 
 
 @pytest.mark.parametrize("way", ["step", "each", "job", "flow"])

@@ -268,7 +268,8 @@ def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> V
         reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
     else:
         return _again(message, fresh, backoff(attempts, limits.backoff, moment.chance), limits, moment)
-    if limits.handles_last_crash and h.EXHAUSTED not in headers:
+    # A job that a flow has called reports its last crash to the flow.
+    if (limits.handles_last_crash or h.STEP_OPTIONS in headers) and h.EXHAUSTED not in headers:
         return Reschedule(fresh | {h.EXHAUSTED: exhausted}, 0.0)
     return buried(fresh, reason, "", moment)
 

@@ -2,7 +2,11 @@
 
 import ctypes
 from collections.abc import Callable
-from typing import Any
+from threading import get_ident
+from typing import Any, Final
+
+missed_checks: Final[dict[int, Callable[[], None]]] = {}
+"""For each thread that is being interrupted, a function that raises the exception if the thread has missed it."""
 
 
 def raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
@@ -24,3 +28,9 @@ def announcing(error: BaseException, on_raise: Callable[[], None]) -> type[BaseE
             return kind(*arguments)
 
     return Interruption
+
+
+def raise_if_missed() -> None:
+    """Raises the exception of an interruption that has cut one of this thread's calls short, and has not arrived."""
+    if missed_checks and (check := missed_checks.get(get_ident())) is not None:
+        check()

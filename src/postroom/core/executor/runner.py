@@ -9,11 +9,13 @@ from collections.abc import Callable, Container
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
-from threading import Event, get_ident
+from threading import Event
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
 
 from postroom.base.policy.verdict import FailureKind, is_acknowledged, why_newer
 from postroom.base.signals import Retry
+from postroom.base.system.interruption import raise_if_missed
 from postroom.base.system.threads import off_the_loop
 from postroom.base.text.printable import safe_record
 from postroom.base.wire import headers as h
@@ -34,7 +36,8 @@ from postroom.errors import StepFailed, Unsupported
 
 from .failure import Expired, Undecodable, failure
 from .protocol import Failed, Item
-from .slot import interrupted
+
+_LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
 _CAUSES = {
     FailureKind.DROP: Cause.DROPPED,
@@ -293,8 +296,7 @@ def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
         finally:
             if _forks != forks:
                 _end(sys.exception())
-        if interrupted and (slot := interrupted.get(get_ident())) is not None:
-            slot.raise_if_misled()
+        raise_if_missed()
         if returned is not None:
             _refuse_what_never_ran(returned)
         return returned
@@ -307,10 +309,13 @@ def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
 
     async def consume(attempt: Attempt) -> Any:
         try:
-            return await worker(attempt.payload)
+            returned = await worker(attempt.payload)
         finally:
             if _forks != forks:
                 _end(sys.exception())
+        if isinstance(returned, _LAZY_TYPES):  # a task is awaitable too, but runs by itself
+            _refuse_what_never_ran(returned)
+        return returned
 
     return consume
 
@@ -340,4 +345,7 @@ def _refuse_what_never_ran(returned: Any) -> None:
         close = getattr(returned, "close", None)
         if close is not None:
             close()
-        raise TypeError(f"the worker returned a {kind}, so it has not run: use an async decorator for async code")
+        raise TypeError(
+            f"the worker returned a {kind}, so it has not run: a decorator must await async code, and iterate over "
+            "a generator"
+        )

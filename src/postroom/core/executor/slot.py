@@ -3,19 +3,15 @@
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
 
 from postroom.base.signals import EventCancelled, ShuttingDown, TimeLimitReached
-from postroom.base.system.interruption import announcing, raise_in_thread
+from postroom.base.system.interruption import announcing, missed_checks, raise_in_thread
 from postroom.core.runtime import statements
 
 from . import stack
 from .failure import Recalled
 from .protocol import CANCELLED, SHUTDOWN, Scoreboard
 from .waker import Waker, start_waker
-
-interrupted: Final[dict[int, "Slot"]] = {}
-"""The slots whose worker has a ``Waker``, by their thread."""
 
 
 class Slot:
@@ -97,15 +93,15 @@ class Slot:
         if self._waker is not None:
             self._waker.finish()
             self._waker = None
-        interrupted.pop(self._thread, None)
+        missed_checks.pop(self._thread, None)
         self._idle_since = time.monotonic()
         return self._fired
 
-    def raise_if_misled(self) -> None:
-        """Raises the interruption's exception if the worker has missed it, after one of its calls was cut short.
-        Call it when the worker has returned, because its result then rests on a false answer."""
+    def _raise_if_misled(self) -> None:
+        """Raises the interruption's exception if the worker has missed it, after one of its calls was cut short."""
         if self._waker is not None and self._waker.has_misled_worker and self._fired is not None:
             raise_in_thread(self._thread, None)
+            self._waker.on_raise()
             raise self._fired
 
     def interruption(self) -> BaseException | None:
@@ -183,5 +179,5 @@ class Slot:
             self._waker.expect()
         else:
             self._waker = start_waker(self._thread, self._native_id, self._idle_since, self.statements)
-            interrupted[self._thread] = self
+            missed_checks[self._thread] = self._raise_if_misled
         return self._waker

@@ -10,7 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
-from postroom.base.system.interruption import announcing, raise_in_thread
+from postroom.base.system.interruption import announcing, raise_if_missed, raise_in_thread
 from postroom.base.system.libraries import imported
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
@@ -82,6 +82,15 @@ def idempotent(key: Callable[[], str]) -> Iterator[None]:
         raise
     finally:
         _key.reset(token)
+
+
+def unless_cut_short(act: Callable[[], T]) -> T:
+    """Returns ``act()``. If its result or its error rests on the false answer of a call that an interruption has cut
+    short, it raises the interruption's exception instead."""
+    try:
+        return act()
+    finally:
+        raise_if_missed()
 
 
 @asynccontextmanager

@@ -50,9 +50,9 @@ class Flows(Extension):
             database.inbox(queue, using)
 
     def policy(self, queue: str) -> QueuePolicy | None:
-        """Returns the policy of a flow's queue, whose worker turns a step's last crash into StepFailed, or that of a
-        queue of parallel steps, whose worker converts the arguments itself."""
-        return QueuePolicy(handles_last_crash=True) if has_flow(queue) else QueuePolicy(decodes_on_loop=True)
+        """Returns the policy of a flow's queue or of its queue of parallel steps. Both workers turn a step's last
+        crash into StepFailed, and that of parallel steps converts the arguments itself."""
+        return QueuePolicy(handles_last_crash=True, decodes_on_loop=not has_flow(queue))
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Returns the handler unchanged. Raises PostroomError if there is no table for checkpoints, so that no flow

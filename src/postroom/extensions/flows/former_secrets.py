@@ -1,7 +1,7 @@
 """Hashes a call as it was before some of its arguments became secrets.
 
-The stored hash of a secret covers only its type. The hashes from this module cover its text, so they are only compared
-with a checkpoint, and never stored.
+The stored hash of a secret covers only its type. The hashes from this module cover its text, so they are only
+compared with a checkpoint, and never stored.
 """
 
 from collections import defaultdict

@@ -205,7 +205,9 @@ class History:
                 for base, rows in self._unvisited_steps.items()
                 if base == call.base or any(call.is_renamed_since(row.source) for row in rows.values())
             ]
-        return heapq.merge(*(self._unvisited_steps[base].values() for base in self._bases[key]), key=lambda row: row.at)
+        return heapq.merge(
+            *(self._unvisited_steps[base].values() for base in self._bases[key]), key=lambda row: row.at
+        )
 
     def next_step(self, call: StepCall) -> tuple[str, Row | None]:
         """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged and NeedsLookahead."""

@@ -43,10 +43,13 @@ def former_locations(jobs: Mapping[str, str], source: Source, details: Details) 
 
 
 def is_still_declared(location: str, details: Details) -> bool:
-    """Returns whether a job has the name of the one that a checkpoint has called at this location."""
+    """Returns whether a job with another function has the name of the one that a checkpoint has called at this
+    location."""
     name = next((name for name, stored in details.jobs.items() if stored == location), bare_name(location))
     for queue, assignment in assignments().items():
-        if name in assignment.jobs or (name == queue and hasattr(assignment.target, "function")):
+        declared = assignment if queue == name else assignment.jobs.get(name)
+        function = None if declared is None else getattr(declared.target, "function", None)
+        if function is not None and bare_name(location_of(function)) != bare_name(location):
             return True
     return False
 

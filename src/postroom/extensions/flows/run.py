@@ -5,14 +5,22 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Literal, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from postroom.base.signals import Retry
 from postroom.errors import StepFailed
 from postroom.extend import Queue, current_attempt
 
 from . import steps
-from .calling import call_in_thread, call_step, call_step_in_thread, call_to_the_end, idempotent, idempotent_async
+from .calling import (
+    call_in_thread,
+    call_step,
+    call_step_in_thread,
+    call_to_the_end,
+    idempotent,
+    idempotent_async,
+    unless_cut_short,
+)
 from .definition import StepOptions
 from .exactly_once import in_async_transaction
 from .execution import Execution, Pause, Step
@@ -40,7 +48,7 @@ class _Operations:
         self.id: str = execution.journal.id
 
     def options(
-        self, *, name: str | None = None, max_attempts: int | None = None, timeout: float | None = None
+        self, *, name: str | None = None, max_attempts: int | None = None, timeout: float | timedelta | None = None
     ) -> Self:
         """Returns the run with options for one ``step``, ``once``, ``each`` or ``all``, as in
         ``run.options(max_attempts=1).step(charge, order)``.
@@ -50,9 +58,10 @@ class _Operations:
         Args:
             name: Identifies the step instead of its function, which can then be renamed or replaced while flows wait.
             max_attempts: Replaces the number of attempts of the flow, or of the job that is called.
-            timeout: Replaces their time limit.
+            timeout: Replaces their time limit. Give seconds or a ``timedelta``.
         """
-        return type(self)(self._execution, StepOptions(name, max_attempts, timeout))
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        return type(self)(self._execution, StepOptions(name, max_attempts, seconds))
 
     def patched(self, name: str) -> bool:
         """Returns False if the flow has passed this point before the call was added to its code, and True otherwise.
@@ -88,7 +97,9 @@ class _Operations:
         return self._execution.parallel(items, return_exceptions=False)[0]
 
     def _sleep(self, seconds: Pause, parts: dict[str, float]) -> None:
-        self._execution.sleep(timedelta(seconds=seconds, **parts) if parts else seconds)  # type: ignore[arg-type]
+        if parts and isinstance(seconds, int | float):
+            seconds = timedelta(seconds=seconds)
+        self._execution.sleep(cast(timedelta, seconds) + timedelta(**parts) if parts else seconds)
 
 
 class Run(_Operations):
@@ -147,7 +158,7 @@ class Run(_Operations):
                 if reason := execution.why_to_pause():
                     execution.pause(step, reason)
                 execution.start(step)
-                act = partial(function, *args, **kwargs)
+                act = partial(unless_cut_short, partial(function, *args, **kwargs))
                 try:
                     check_attempts(execution.journal.event.headers, self._options.max_attempts)
                     with idempotent(partial(execution.use_key, step)):

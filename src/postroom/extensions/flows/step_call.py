@@ -99,7 +99,15 @@ class StepCall:
         findable = ":" in self.location and _is_findable(self.location)
         jobs = {name: location for name, location in self.jobs.items() if name != bare_name(location)}
         details = Details(
-            self.fields, self._function, self.names, findable, seed, children, list(calls), children_by_item or {}, jobs
+            self.fields,
+            self._function,
+            self.names,
+            findable,
+            seed,
+            children,
+            list(calls),
+            children_by_item or {},
+            jobs,
         )
         path = self.location if findable and "<" not in self.location else ""
         return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())

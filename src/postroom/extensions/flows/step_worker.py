@@ -25,10 +25,10 @@ from postroom.extensions.job_arguments import Arguments
 from postroom.extensions.results.states import StepState
 
 from . import lost_result
-from .calling import call_in_thread, call_step, call_step_in_thread, idempotent, idempotent_async
+from .calling import call_in_thread, call_step, call_step_in_thread, idempotent, idempotent_async, unless_cut_short
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
-from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
+from .failure import FAILURES, Failure, check_attempts, failure_of, failure_of_burial, is_last
 from .functions import function_at, is_async, location_of, result_type, typed, with_shapes_restored
 from .item_rows import ItemRows
 from .messages import Call, JobCall
@@ -71,7 +71,10 @@ class StepWorker(Struct):
             with idempotent(lambda: self.event.id):
                 if is_async(act.func):  # the flow has been async, and a deploy has changed that
                     raise DeclarationError(f"{self.path} is async, so it can only be a step of an async flow")
-                return Finished(*(self._in_transaction(function, act) if self.once else self._store(function, act())))
+                call = partial(unless_cut_short, act)
+                return Finished(
+                    *(self._in_transaction(function, call) if self.once else self._store(function, call()))
+                )
         except FAILURES as error:
             return self._failed(error)
 
@@ -115,6 +118,8 @@ class StepWorker(Struct):
             raise error
         if self.once and (result := result_despite_failure(self.using, step_key_in(self.event), self._unique())):
             return Finished(*result)
+        if h.EXHAUSTED in self.event.headers:
+            return failure_of_burial(self.event.headers)
         return failure_of(error)
 
 

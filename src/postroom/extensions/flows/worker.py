@@ -1,5 +1,6 @@
 """Runs a flow's function for one delivery of its event."""
 
+import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from functools import cache, partial
@@ -7,7 +8,7 @@ from typing import Any
 
 from postroom.base.signals import EventCancelled
 from postroom.base.wire.event import Progress, listen_to_progress
-from postroom.errors import StepFailed
+from postroom.errors import DeclarationError, StepFailed
 from postroom.extend import Attempt, current_attempt
 from postroom.extensions.output.writer import part_in_flow
 
@@ -28,7 +29,7 @@ def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payloa
     try:
         for execution, fresh_payload in _replays(definition, attempt, Journal(definition, attempt), payload):
             try:
-                returned, error = function(Run(execution), fresh_payload), None
+                returned, error = _refuse_unfinished(definition, function(Run(execution), fresh_payload)), None
             except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
                 error = raised
             execution.on_return(error)
@@ -55,7 +56,7 @@ async def run_async_flow(
             execution.task = asyncio.current_task()
             try:
                 execution.function_call = call = function(AsyncRun(execution), fresh_payload)
-                returned, error = await call, None
+                returned, error = _refuse_unfinished(definition, await call), None
             except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
                 error = _without_group(raised)
             execution.on_return(error)
@@ -92,6 +93,18 @@ def _replays(
     _execution.set(execution)
     part_in_flow.set(execution.output_part)
     yield execution, definition.queue.decode(journal.event, attempt.clock)
+
+
+def _refuse_unfinished(definition: Definition, returned: Any) -> Any:
+    """Returns what the flow's function has returned. Raises DeclarationError if that is work which is not done."""
+    if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        if inspect.iscoroutine(returned):
+            returned.close()
+        raise DeclarationError(
+            f"flow {definition.queue.name!r} has returned a {type(returned).__name__}, so it has not run. A plain "
+            "flow needs plain decorators, and an async flow the annotation run: AsyncRun. Return no generator"
+        )
+    return returned
 
 
 def _without_group(error: BaseException) -> BaseException:
