@@ -7,9 +7,11 @@ from datetime import timedelta
 from functools import wraps
 
 import pytest
+from sqlalchemy import create_engine
 
 from postroom import AsyncRun, Run, flow, job
 from postroom.errors import DeclarationError
+from postroom.sqlalchemy import bind
 from tests.extensions.flows.effects import do, effects
 
 
@@ -131,6 +133,27 @@ def test_nothing_succeeds_without_having_run(postroom, kind, is_async, place, de
         assert outcome == ("done", ["work"])
     else:
         assert outcome in [("done", ["work"]), ("dead", [])]
+
+
+@pytest.mark.parametrize("way", ["job", "step"])
+def test_a_transaction_does_not_record_a_coroutine_that_a_plain_decorator_returns(postroom, tmp_path, way):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    bind(engine)
+
+    @passing
+    async def work():
+        do("work")
+
+    if way == "job":
+        started = job(once=True, max_attempts=2, keep_results=60)(work)
+    else:
+        started = flow("caller")(lambda run: run.once(work))
+    event_id = started.enqueue()
+    postroom.drain(raises=False)
+    status = started.status(event_id)
+    assert (status.state, effects) == ("dead", [])
+    assert "has not run" in status.error
+    engine.dispose()
 
 
 def test_an_async_flow_that_a_plain_decorator_hides_needs_its_annotation(postroom):
