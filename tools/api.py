@@ -23,7 +23,7 @@ CALLED_CLASSES = {
     "faults": "testing.fault_mode.Faults",
 }
 METHODS_FROM = {
-    "Job": ("extensions.enqueuer.Enqueuer", "extensions.observer.Observer"),
+    "Job": ("extensions.jobs.enqueuer.Enqueuer", "extensions.jobs.observer.Observer"),
     "PostroomMixin": ("testing.room.PostroomFixture",),
 }
 MEMBERS = {"Queue": (), "PostroomFixture": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)}

@@ -37,7 +37,7 @@ PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
     *("postroom.cli.worker", "postroom.cli.consuming"),
     *("postroom.core.consumer.consumer", "postroom.core.executor.async_worker", "postroom.core.runtime.loop_threads"),
-    *("postroom.extensions.job", "postroom.extensions.flow", "postroom.extensions.once"),
+    *("postroom.extensions.jobs.decorator", "postroom.extensions.flow", "postroom.extensions.once"),
     *("postroom.extensions.retention", "postroom.core.relay.leftovers"),
 )
 """Modules that are imported once for all machines."""

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from postroom.extensions.flows.calling import idempotency_key
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
-    from postroom.extensions.job import Job, job
+    from postroom.extensions.jobs.decorator import Job, job
     from postroom.extensions.output.writer import write_output
     from postroom.extensions.output_reader import Chunk
     from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
@@ -146,7 +146,7 @@ _LATE = {
     "extensions.flows.calling": ("idempotency_key",),
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
-    "extensions.job": ("Job", "job"),
+    "extensions.jobs.decorator": ("Job", "job"),
     "extensions.output_reader": ("Chunk",),
     "extensions.output.writer": ("write_output",),
     "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),

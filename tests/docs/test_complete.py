@@ -12,9 +12,9 @@ import postroom
 from postroom import errors
 from postroom.base.settings import SETTINGS
 from postroom.base.wire import headers
-from postroom.extensions.enqueuer import Enqueuer, PublishOptions
-from postroom.extensions.job import JobOptions
-from postroom.extensions.observer import Observer
+from postroom.extensions.jobs.decorator import JobOptions
+from postroom.extensions.jobs.enqueuer import Enqueuer, PublishOptions
+from postroom.extensions.jobs.observer import Observer
 from postroom.testing import faults
 from postroom.testing.room import Room
 

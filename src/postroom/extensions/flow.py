@@ -23,8 +23,6 @@ from postroom.extend import (
     refuse_declaration,
 )
 
-from .declared_function import DeclaredFunction
-from .enqueuer import Enqueuer, PublishOptions
 from .flows import signals, step_worker
 from .flows.arguments import FlowArguments, NamedArguments, SingleArgument
 from .flows.calling import call_in_thread
@@ -32,8 +30,10 @@ from .flows.definition import Definition
 from .flows.messages import Call, Cancellation, Notification, Signal
 from .flows.run import AsyncRun, Run
 from .flows.worker import run_async_flow, run_flow
-from .job_arguments import payload_type
-from .observer import Observed, Observer
+from .jobs.arguments import payload_type
+from .jobs.enqueuer import Enqueuer, PublishOptions
+from .jobs.function import DeclaredFunction
+from .jobs.observer import Observed, Observer
 from .results.results import DEFAULT_RETENTION
 
 MAX_SIGNAL_THREADS: Final = 8

@@ -10,7 +10,7 @@ from sqlalchemy import create_engine, text
 
 from postroom import Queue, Run, StepFailed, current_event, flow, idempotency_key, job, notify_flow
 from postroom.errors import DeclarationError, WrongPayload
-from postroom.extensions.job import JobOptions
+from postroom.extensions.jobs.decorator import JobOptions
 from postroom.sqlalchemy import bind, current_session
 from postroom.testing import faults
 from tests.extensions.flows.effects import broken, do, effects, requeue

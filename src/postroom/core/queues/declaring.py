@@ -16,9 +16,8 @@ from postroom.errors import DeclarationError
 _DECLARE: Final = (
     "postroom.core.queues.",
     "postroom.extensions.flow",
-    "postroom.extensions.job",
+    "postroom.extensions.jobs.",
     "postroom.extensions.schedules",
-    "postroom.extensions.shared_queue",
 )
 
 

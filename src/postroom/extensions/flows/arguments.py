@@ -11,8 +11,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.errors import WrongPayload
 from postroom.extend import Queue
-from postroom.extensions.enqueuer import hint_for_call
-from postroom.extensions.job_arguments import Arguments, check_known, fields_in
+from postroom.extensions.jobs.arguments import Arguments, check_known, fields_in
+from postroom.extensions.jobs.enqueuer import hint_for_call
 
 
 class NamedArguments(Arguments):

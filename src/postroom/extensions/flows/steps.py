@@ -22,7 +22,7 @@ from postroom.base.wire.step_key import StepKey, item_id
 from postroom.base.wire.values import ANY, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extend import Attempt, Queue, SweepAction, broker, find_assignment, new_message, send_messages
-from postroom.extensions.declared_function import DeclaredFunction, declaration_of
+from postroom.extensions.jobs.function import DeclaredFunction, declaration_of
 from postroom.extensions.results.retrying import retry_while_unavailable
 
 from .definition import Definition, StepOptions

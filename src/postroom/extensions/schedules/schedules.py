@@ -22,7 +22,7 @@ from postroom.extend import (
     queue_json_publish,
     refuse_async,
 )
-from postroom.extensions.declared_function import declaration_of
+from postroom.extensions.jobs.function import declaration_of
 
 from .extension import RunTimeSchedules, run_now
 from .store import ScheduleStore, StoredSchedule

@@ -8,8 +8,8 @@ from postroom.base.system.threads import refuse_on_a_loop
 from postroom.extend import Queue, acancel_event, cancel_event, joins_at_call, refuse_async
 
 if TYPE_CHECKING:
-    from .event_status import EventStatus
-    from .output_reader import Output
+    from postroom.extensions.event_status import EventStatus
+    from postroom.extensions.output_reader import Output
 
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
@@ -56,14 +56,14 @@ class Observer:
 
     def status(self, event_id: str) -> "EventStatus":
         """Returns where the job is, and what became of it, as ``event_status`` does."""
-        from .event_status import event_status
+        from postroom.extensions.event_status import event_status
 
         refuse_on_a_loop(f"{self._name}.status", "astatus")
         return event_status(self._queue, event_id)
 
     async def astatus(self, event_id: str) -> "EventStatus":
         """Returns the status like ``status``, from async code."""
-        from .event_status import aevent_status
+        from postroom.extensions.event_status import aevent_status
 
         return await aevent_status(self._queue, event_id)
 
@@ -91,7 +91,7 @@ class Observer:
             ResultTimeout: After 30 seconds, if there is no such job or its output has expired.
             PostroomError: The job has no ``keep_results``, or ``after`` is no position.
         """
-        from .output_reader import Output
+        from postroom.extensions.output_reader import Output
 
         return Output(self._queue, self._function, event_id, after)
 
@@ -113,7 +113,7 @@ class Observer:
                 would wait for its own queue. Also raised if the result was too large to keep, or does not fit the
                 annotation.
         """
-        from .result_wait import ResultWait
+        from postroom.extensions.result_wait import ResultWait
 
         refuse_on_a_loop(f"{self._name}.result", "aresult")
         return ResultWait(self._queue, self._function, event_id, timeout).wait()
@@ -122,6 +122,6 @@ class Observer:
     async def aresult(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits like ``result``, but occupies no thread between its queries. Cancel it to stop waiting, which does
         not cancel the job."""
-        from .result_wait import ResultWait
+        from postroom.extensions.result_wait import ResultWait
 
         return await ResultWait(self._queue, self._function, event_id, timeout).wait_async()

@@ -25,7 +25,7 @@ from postroom import (
     queue_json_publish,
 )
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
-from postroom.extensions.job import JobOptions, PublishOptions
+from postroom.extensions.jobs.decorator import JobOptions, PublishOptions
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 

@@ -15,9 +15,9 @@ from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 from postroom.extend import Queue, QueueOptions, assign_queue, refuse_declaration, running
 
-from .declared_function import DeclaredFunction
+from .arguments import Arguments, payload_type
 from .enqueuer import Enqueuer, PublishOptions, check_names
-from .job_arguments import Arguments, payload_type
+from .function import DeclaredFunction
 from .observer import Observed, Observer
 from .shared_queue import add_job
 
@@ -170,7 +170,7 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
     def consume(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from .flows.step_worker import run_job
+            from postroom.extensions.flows.step_worker import run_job
 
             return run_job(declared.function, call, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)
@@ -179,7 +179,7 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
     async def consume_async(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from .flows.step_worker import run_job_async
+            from postroom.extensions.flows.step_worker import run_job_async
 
             return await run_job_async(declared.function, declared.call_async, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)

@@ -21,7 +21,7 @@ from .call_details import details_in, with_details
 from .enqueuer import hint_for_call
 
 if TYPE_CHECKING:
-    from .declared_function import DeclaredFunction  # --help does without
+    from .function import DeclaredFunction  # --help does without
 
 UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
 """Seconds after its publish for which a call with an unknown argument waits for newer code."""
