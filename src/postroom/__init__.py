@@ -168,17 +168,6 @@ def __getattr__(name: str) -> object:
     for module, names in _LATE.items():
         if name in names:
             return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
-    missing = f"module {__name__!r} has no attribute {name!r}"
-    # ``from postroom import cli`` asks for a submodule here before it imports it, which is no mistake.
-    caller = sys._getframe().f_back
-    if caller is None or name.startswith("_") or caller.f_globals.get("__name__", "").startswith("importlib."):
-        raise AttributeError(missing)
-    from dis import opname
+    from postroom.base.text.missing_names import missing_name  # only for mistakes
 
-    from postroom.base.text.guesses import NAMES
-
-    if name not in NAMES:
-        raise AttributeError(missing)
-    # An import statement discards the text of an AttributeError, and ``hasattr`` accepts no other error.
-    is_import = opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM"
-    raise (ImportError if is_import else AttributeError)(f"{missing}: write {NAMES[name]}")
+    raise missing_name(__name__, name, sys._getframe().f_back)

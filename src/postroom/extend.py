@@ -9,22 +9,24 @@ To attach to the core Subclass ``Extension``, whose hooks get or return an ``Att
 ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager. To reach the process's state
 ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another broker.
 ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a synchronous
-worker await something. To declare a queue ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``. A function
-that declares on the application's behalf is marked with ``declares``, and reports mistakes with
-``refuse_declaration``. A job's code is entered in ``queues_by_code``. To find a declaration ``find_queue`` takes a
-``QueueLike``. ``find_assignment`` and ``assignments`` return workers. ``job_modules`` and ``is_own_package`` say
-which modules belong to the application. To publish ``new_message`` and ``delay_in_seconds`` check the arguments, and
-``send_messages`` or ``asend_messages`` sends them. ``refuse_async`` guards a blocking function. ``joins_at_call`` and
-``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
-transaction still holds an event. To use the broker ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``,
-``Cancelling``, ``ResultsTable`` and ``Transactions``, and its errors ``MissingQueue`` and ``Refused``. A ``Stream``
-has ``Record``s of one type, and ``store_of`` returns the history. To connect an ORM Implement
-``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a publish or a
-cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each outbox is a
-``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them. ``relay_of_process`` and
-``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch`` let a time limit cancel a
-statement. To interrupt a call on another thread ``start_waker`` returns a ``Waker``, which ends the call's wait for a
-socket or a child process.
+worker await something. To declare a queue ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and
+``register`` stores it. A job's function has the attribute ``DEFINITION``. A function that declares on the
+application's behalf is marked with ``declares``, and reports mistakes with ``refuse_declaration``. A job's code is
+entered in ``queues_by_code``. To find a declaration ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns
+its ``Route``. ``find_assignment`` and ``assignments`` return workers. ``job_modules`` and ``is_own_package`` say
+which modules belong to the application. To publish     ``message_of`` and ``messages_of`` make messages with
+``PublishOptions``, and ``send`` or ``asend`` sends them. ``new_message``, ``content_of_stored``,
+``nearest_priority``, ``delay_in_seconds``, ``send_messages`` and ``asend_messages`` do parts of that.
+``refuse_async`` guards a blocking function. ``joins_at_call`` and ``in_callers_transaction`` tie an async one to its
+caller's transaction, and ``uncommitted`` says whether that transaction still holds an event. To use the broker
+``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``, and
+its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of`` returns the
+history. To connect an ORM Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A
+``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a
+connection. Each outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them.
+``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch``
+let a time limit cancel a statement. To interrupt a call on another thread ``start_waker`` returns a ``Waker``, which
+ends the call's wait for a socket or a child process.
 
 The other names are public ones of ``postroom``, which imports the features and so cannot be imported by them. Every
 name is imported on first use, so a process loads only what it needs.
@@ -35,6 +37,7 @@ from typing import TYPE_CHECKING
 from postroom.base.system.lazy import lazy_names
 
 __all__ = [
+    "DEFINITION",
     "ApplicationDatabase",
     "AssignQueue",
     "Assignment",
@@ -58,6 +61,7 @@ __all__ = [
     "MissingQueue",
     "OutboxDatabase",
     "PlannedSchedule",
+    "PublishOptions",
     "Queue",
     "QueueLike",
     "QueueOperation",
@@ -66,6 +70,7 @@ __all__ = [
     "Record",
     "Refused",
     "ResultsTable",
+    "Route",
     "Runtime",
     "Source",
     "StatementScope",
@@ -78,14 +83,15 @@ __all__ = [
     "Waker",
     "acancel_event",
     "aqueue_json_publish",
-    "aqueue_json_publish_many",
     "around_consume",
+    "asend",
     "asend_messages",
     "assign_queue",
     "assignments",
     "await_on_loop",
     "broker",
     "cancel_event",
+    "content_of_stored",
     "current",
     "current_attempt",
     "current_event",
@@ -93,21 +99,26 @@ __all__ = [
     "delay_in_seconds",
     "find_assignment",
     "find_queue",
+    "find_route",
     "in_callers_transaction",
     "is_own_package",
     "job_modules",
     "join_transaction",
     "joins_at_call",
+    "message_of",
+    "messages_of",
+    "nearest_priority",
     "new_broker",
     "new_message",
     "on_buried",
     "queue_json_publish",
-    "queue_json_publish_many",
     "queues_by_code",
     "refuse_async",
     "refuse_declaration",
+    "register",
     "relay_of_process",
     "running",
+    "send",
     "send_messages",
     "settings",
     "sources",
@@ -134,26 +145,33 @@ if TYPE_CHECKING:
     from postroom.core.outbox.rows import Transaction
     from postroom.core.publish.at_call import in_callers_transaction, joins_at_call
     from postroom.core.publish.cancel import acancel_event, cancel_event
+    from postroom.core.publish.messages import (
+        PublishOptions,
+        content_of_stored,
+        delay_in_seconds,
+        message_of,
+        messages_of,
+        nearest_priority,
+        new_message,
+    )
     from postroom.core.publish.publish import (
         aqueue_json_publish,
-        aqueue_json_publish_many,
+        asend,
         asend_messages,
-        delay_in_seconds,
-        new_message,
         queue_json_publish,
-        queue_json_publish_many,
         refuse_async,
+        send,
         send_messages,
     )
     from postroom.core.publish.uncommitted import uncommitted
-    from postroom.core.queues.assign import Assignment, AssignQueue, assign_queue
+    from postroom.core.queues.assign import Assignment, AssignQueue, assign_queue, register
     from postroom.core.queues.dead_letter import on_buried
     from postroom.core.queues.declaring import declares, refuse_declaration
     from postroom.core.queues.discovery import job_modules
     from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
     from postroom.core.queues.project import is_own_package
-    from postroom.core.queues.queue import Queue, QueueLike, QueueOptions
-    from postroom.core.queues.registry import assignments, find_assignment, find_queue
+    from postroom.core.queues.queue import Queue, QueueLike, QueueOptions, Route
+    from postroom.core.queues.registry import DEFINITION, assignments, find_assignment, find_queue, find_route
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import Source, sources
@@ -194,26 +212,33 @@ else:
             ".core.outbox.rows": ("Transaction",),
             ".core.publish.at_call": ("in_callers_transaction", "joins_at_call"),
             ".core.publish.cancel": ("acancel_event", "cancel_event"),
+            ".core.publish.messages": (
+                "PublishOptions",
+                "content_of_stored",
+                "delay_in_seconds",
+                "message_of",
+                "messages_of",
+                "nearest_priority",
+                "new_message",
+            ),
             ".core.publish.publish": (
                 "aqueue_json_publish",
-                "aqueue_json_publish_many",
                 "asend_messages",
-                "delay_in_seconds",
-                "new_message",
+                "asend",
+                "send",
                 "queue_json_publish",
-                "queue_json_publish_many",
                 "refuse_async",
                 "send_messages",
             ),
             ".core.publish.uncommitted": ("uncommitted",),
-            ".core.queues.assign": ("AssignQueue", "Assignment", "assign_queue"),
+            ".core.queues.assign": ("AssignQueue", "Assignment", "assign_queue", "register"),
             ".core.queues.dead_letter": ("on_buried",),
             ".core.queues.declaring": ("declares", "refuse_declaration"),
             ".core.queues.discovery": ("job_modules",),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
-            ".core.queues.queue": ("Queue", "QueueLike", "QueueOptions"),
-            ".core.queues.registry": ("assignments", "find_assignment", "find_queue"),
+            ".core.queues.queue": ("Queue", "QueueLike", "QueueOptions", "Route"),
+            ".core.queues.registry": ("DEFINITION", "assignments", "find_assignment", "find_queue", "find_route"),
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
             ".core.relay.sources": ("Source", "sources"),

@@ -13,7 +13,7 @@ from postroom import errors
 from postroom.base.settings import SETTINGS
 from postroom.base.wire import headers
 from postroom.extensions.jobs.decorator import JobOptions
-from postroom.extensions.jobs.enqueuer import Enqueuer, PublishOptions
+from postroom.extensions.jobs.enqueuer import EnqueueOptions, Enqueuer
 from postroom.extensions.jobs.observer import Observer
 from postroom.testing import faults
 from postroom.testing.room import Room
@@ -97,7 +97,7 @@ def test_every_parameter_of_a_method_is_documented(owner: type) -> None:
 
 
 @pytest.mark.parametrize(
-    ("function", "options"), [(postroom.job, JobOptions), (Enqueuer.with_options, PublishOptions)]
+    ("function", "options"), [(postroom.job, JobOptions), (Enqueuer.with_options, EnqueueOptions)]
 )
 def test_the_options_are_listed_with_where_they_are_described(function: Any, options: Any) -> None:
     listed = set()

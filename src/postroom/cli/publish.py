@@ -13,9 +13,11 @@ from typing import Any
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
 from postroom.base.wire.codec import BadBody, parse
-from postroom.core.publish.publish import message_of, queue_json_publish, queue_json_publish_many
+from postroom.base.wire.encryption import has_key
+from postroom.core.publish.messages import PublishOptions, content_of_json, message_of
+from postroom.core.publish.publish import publish_json, send
 from postroom.core.queues import registry
-from postroom.core.queues.queue import Queue
+from postroom.core.queues.queue import Queue, Route
 from postroom.errors import PostroomError, PublishError, WrongPayload
 from postroom.operate.queue_names import require_queue
 
@@ -25,6 +27,7 @@ from .recording import add_reason, record
 
 MAX_LINE_LENGTH = 1 << 24
 EACH_LINE = "each line is one job (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
+UNENCRYPTED = "warning: without --app, no argument is known to be a secret, so none is encrypted"
 
 Lines = list[tuple[int, bytes]]
 
@@ -52,11 +55,13 @@ def run(args: Any) -> None:
     records that in the audit log. Raises PostroomError at a bad line, after publishing the earlier ones."""
     broker = broker_for(args)
     if registry.queues():
-        declared = registry.find_queue(args.name)
+        declared = registry.find_route(args.name)
     else:
         if broker.queues():
             require_queue(broker, args.name)
         declared = Queue(args.name)  # it takes any JSON
+        if has_key():
+            show(UNENCRYPTED, file=sys.stderr)
     if args.json not in (None, "-"):
         try:
             payload = parse(args.json.removeprefix("\ufeff").encode())
@@ -64,7 +69,9 @@ def run(args: Any) -> None:
             raise PostroomError(
                 f"that is not JSON: {error}. It was {args.json[:80]!r}; quote it for the shell"
             ) from error
-        event = queue_json_publish(declared, payload, delay=args.delay, urgent=args.urgent, event_id=args.event_id)
+        event = publish_json(
+            declared, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.event_id)
+        )
         show(event)
         record(broker, args, "publish", declared.name, f"published {event} to {declared.name}")
         return
@@ -107,31 +114,33 @@ def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
             data = read()
 
 
-def _publish(queue: Queue[Any], window: Lines, args: Any, before: int) -> int:
+def _publish(route: Route[Any], window: Lines, args: Any, before: int) -> int:
     """Publishes the lines up to the first bad one, and returns how many. Raises PostroomError with the line's number
     if there is a bad one, or if publishing fails. ``before`` counts the events published earlier, for that
     message."""
-    payloads = []
+    options = PublishOptions(delay=args.delay, urgent=args.urgent)
+    messages = []
     bad = ""
     for number, line in window:
         try:
             payload = parse(line)
-            message_of(queue, payload, None, {})
+            messages.append(message_of(route, content_of_json(route, payload), options))
         except BadBody as error:
             bad = f"line {number}: not JSON: {error}" + (f"; {EACH_LINE}" if "truncated" in str(error) else "")
             break
         except WrongPayload as error:
             bad = f"line {number}: {error}" + (f"; {EACH_LINE}" if isinstance(payload, list) else "")
             break
-        payloads.append(payload)
     try:
-        published = len(queue_json_publish_many(queue, payloads, delay=args.delay, urgent=args.urgent))
+        send(route, messages, options)
     except PublishError as error:
-        sure = before + len(payloads) - len(error.unpublished)
+        sure = before + len(messages) - len(error.unpublished)
         raise PostroomError(
-            f"lines {window[0][0]} to {window[len(payloads) - 1][0]}: {error}. "
+            f"lines {window[0][0]} to {window[len(messages) - 1][0]}: {error}. "
             f"{counted(sure, 'job')} enqueued for certain"
         ) from error
     if bad:
-        raise PostroomError(f"{bad}. {counted(before + published, 'job')} enqueued, this line and those after it not")
-    return published
+        raise PostroomError(
+            f"{bad}. {counted(before + len(messages), 'job')} enqueued, this line and those after it not"
+        )
+    return len(messages)

@@ -11,7 +11,7 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.base.wire.states import EventState
-from postroom.extend import Queue, QueueLike, broker, find_queue
+from postroom.extend import QueueLike, Route, broker, find_route
 
 from .locate import locate
 
@@ -71,17 +71,17 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
         PostroomError: The call would block a running event loop.
     """
     refuse_on_a_loop("event_status", "aevent_status")
-    return _status(find_queue(queue), event_id)
+    return _status(find_route(queue), event_id)
 
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """Returns the status like ``event_status``, from async code."""
     import asyncio
 
-    return await asyncio.to_thread(_status, find_queue(queue), event_id)
+    return await asyncio.to_thread(_status, find_route(queue), event_id)
 
 
-def _status(declared: Queue[Any], event_id: str) -> EventStatus:
+def _status(declared: Route[Any], event_id: str) -> EventStatus:
     queue, event_id = declared.name, id_for_job(declared.job, event_id)
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from functools import cache, partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
@@ -21,19 +22,20 @@ from postroom.extend import (
     declares,
     find_queue,
     refuse_declaration,
+    register,
 )
 
 from .flows import signals, step_worker
-from .flows.arguments import FlowArguments, NamedArguments, SingleArgument
 from .flows.calling import call_in_thread
 from .flows.definition import Definition
 from .flows.messages import Call, Cancellation, Notification, Signal
 from .flows.run import AsyncRun, Run
 from .flows.worker import run_async_flow, run_flow
-from .jobs.arguments import payload_type
-from .jobs.enqueuer import Enqueuer, PublishOptions
+from .jobs.arguments import FlowArguments, NamedArguments, SingleArgument, payload_type
+from .jobs.definition import JobDefinition
+from .jobs.enqueuer import EnqueueOptions, Enqueuer, add_methods
 from .jobs.function import DeclaredFunction
-from .jobs.observer import Observed, Observer
+from .jobs.observer import Observed
 from .results.results import DEFAULT_RETENTION
 
 MAX_SIGNAL_THREADS: Final = 8
@@ -61,7 +63,7 @@ class FlowFunction(Observed[R_co], Protocol[RunType_contra, P, R_co]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     def enqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
     async def aenqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
-    def with_options(self, **options: Unpack[PublishOptions]) -> Enqueuer[P]: ...
+    def with_options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[P]: ...
 
 
 class DeclareFlow(AssignQueue, frozen=True):
@@ -98,7 +100,7 @@ class DeclareFlow(AssignQueue, frozen=True):
     queue: Queue[Any] | str = ""
     name: str | None = None
     max_attempts: int | UnsetType = UNSET
-    backoff: float | UnsetType = UNSET
+    backoff: float | timedelta | UnsetType = UNSET
     max_crashes: int | UnsetType = UNSET
     max_bytes: int | UnsetType = UNSET
     version: int | UnsetType = UNSET
@@ -119,10 +121,9 @@ class DeclareFlow(AssignQueue, frozen=True):
             name = self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
             arguments, payload = _parameters(name, target)
             queue = self._queue(name, arguments, payload)
+            structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
         except DeclarationError as error:
             refuse_declaration(error)
-        else:
-            structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
         return cast(FlowFunction[RunType, P, R], target)
 
     def _queue(self, name: str, arguments: FlowArguments, payload: Any) -> Queue[Any] | str:
@@ -143,7 +144,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         return Queue(name, payload, **options)
 
     def _declare(self, name: str, target: Callable[..., Any], arguments: FlowArguments, payload: Any) -> None:
-        declared = DeclaredFunction(target, has_own_queue=True, is_flow=True)
+        declared = DeclaredFunction(target)
         is_async = _is_async(target)
         # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
@@ -151,9 +152,10 @@ class DeclareFlow(AssignQueue, frozen=True):
 
         @cache
         def definition() -> Definition:
-            queues = find_queue(name), find_queue(name + STEPS_SUFFIX)
-            kept = DEFAULT_RETENTION if self.keep_results is None else self.keep_results
-            return Definition(*queues, rules, self.using, kept, self.timeout, is_async, target, arguments)
+            options = self.in_seconds()
+            kept = DEFAULT_RETENTION if options.keep_results is None else options.keep_results
+            steps = find_queue(name + STEPS_SUFFIX)
+            return Definition(job, steps, rules, self.using, kept, options.timeout, is_async, arguments)
 
         def replay(call: Callable[..., Any], run: Any, event: Any) -> Any:
             if may_contain_sets(definition().queue.codec.type):
@@ -172,12 +174,13 @@ class DeclareFlow(AssignQueue, frozen=True):
         worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
         worker.is_job = True
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
-        declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
+        assignment = declaration.assignment_for(worker, ("flows",), (name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
+        is_periodic = assignment.schedule is not None and arguments.by_name
+        job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
+        register(structs.replace(assignment, calls=job))
         _declare_steps(self, name, is_async, definition)
         _declare_signals(self, name)
-        arguments.serve(find_queue(name))
-        declared.attach(find_queue(name), arguments)
-        Observer(find_queue(name), target).attach()
+        add_methods(job)
 
 
 class _Decorator(Protocol[P]):

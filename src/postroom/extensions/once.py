@@ -62,7 +62,7 @@ class Once(Extension):
             if not its.options.once or h.STEP_OPTIONS in attempt.messages[0].headers:
                 return handler(attempt)
             # Another program may have published an id without its job.
-            ids = [id_for_job(its.queue.job, event.id) for event in attempt.events]
+            ids = [id_for_job(its.route.job, event.id) for event in attempt.events]
             return inbox.recording(ids, partial(_run_new, blocking, attempt, its.options.keep_results))
 
         if bridge is None:
@@ -90,7 +90,7 @@ class Once(Extension):
             return
         if its is None or inbox is None:
             raise Drop("it cancels an event, which can still run, because the worker is not once=True")
-        new = inbox.recording([id_for_job(its.queue.job, message.id)], bool)
+        new = inbox.recording([id_for_job(its.route.job, message.id)], bool)
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:

@@ -11,7 +11,7 @@ from msgspec import Struct
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, JobFailed, PostroomError, ResultTimeout
-from postroom.extend import Queue, current
+from postroom.extend import Route, current
 from postroom.extensions.result_wait import ResultWait
 from postroom.extensions.results.results import results
 
@@ -49,9 +49,9 @@ class Chunk(Struct, frozen=True):
 class Output:
     """The result of a job's ``output`` method. Each ``for`` or ``async for`` over it reads anew."""
 
-    def __init__(self, queue: Queue[Any], function: Callable[..., Any], event_id: str, after: str | None) -> None:
-        self._queue = queue.name
-        self._wait = ResultWait(queue, function, event_id, float("inf"))
+    def __init__(self, route: Route[Any], function: Callable[..., Any], event_id: str, after: str | None) -> None:
+        self._queue = route.name
+        self._wait = ResultWait(route, function, event_id, float("inf"))
         position = _POSITION.fullmatch(after or "0-0-0") if isinstance(after, str | None) else None
         if position is None:
             raise PostroomError(f"after={after!r:.80} is no position in an output: pass the position of a chunk")

@@ -21,7 +21,7 @@ from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
 from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.values import ValueType
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
-from postroom.extend import Queue, broker, current, find_assignment, running, uncommitted
+from postroom.extend import Route, broker, current, find_assignment, running, uncommitted
 
 from .flows.signals import has_flow
 from .locate import EventFacts, in_history, locate
@@ -46,22 +46,22 @@ class ResultWait:
     """One call of ``result`` or ``aresult``, whose exceptions it raises."""
 
     def __init__(
-        self, queue: Queue[Any], function: Callable[..., Any], event_id: str, timeout: float | timedelta
+        self, route: Route[Any], function: Callable[..., Any], event_id: str, timeout: float | timedelta
     ) -> None:
-        self._job, self._given_id = queue.job, event_id
-        event_id = id_for_job(queue.job, event_id)
-        self._queue, self._function, self.event_id = queue.name, function, event_id
-        kind = "flow" if has_flow(queue.name) else "job"
-        name = f"{kind} {queue.job or queue.name!r}"
+        self._job, self._given_id = route.job, event_id
+        event_id = id_for_job(route.job, event_id)
+        self._queue, self._function, self.event_id = route.name, function, event_id
+        kind = "flow" if has_flow(route.name) else "job"
+        name = f"{kind} {route.label!r}"
         self._what = f"the call {event_id} of {name}"
         self._timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not isinstance(self._timeout, int | float) or not self._timeout >= 0:
             raise PostroomError(f"timeout {timeout!r} for a result of {name}: give seconds or a timedelta, from 0")
-        if kind == "job" and not outcomes.retention(queue.name, queue.job):
+        if kind == "job" and not outcomes.retention(route.name, route.job):
             raise PostroomError(f"{name} keeps no result: give the seconds to keep it, as in @job(keep_results=3600)")
-        if not may_be_id(queue.name, event_id):
+        if not may_be_id(route.name, event_id):
             raise PostroomError(f"{event_id!r:.80} is no id of {name}: pass what enqueue has returned")
-        if (held := uncommitted(event_id)) is not None and held.queue == queue.name:
+        if (held := uncommitted(event_id)) is not None and held.queue == route.name:
             raise PostroomError(
                 f"{self._what} is enqueued when this transaction commits, so its result cannot come before: wait "
                 "after the commit, or enqueue it with with_options(outbox=False)"

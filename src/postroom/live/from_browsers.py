@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.errors import BrokerError, PostroomError, WrongPayload
-from postroom.extend import QueueLike, aqueue_json_publish, asend_messages, find_queue, new_message
+from postroom.extend import QueueLike, aqueue_json_publish, asend_messages, find_route, new_message
 
 from .token import Claims
 
@@ -78,5 +78,5 @@ async def publish(claims: Claims, data: str | bytes) -> None:
 async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
     """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
     requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
-    declared = find_queue(queue)
+    declared = find_route(queue)
     await asend_messages(declared.name, [new_message(declared, payload, event_id, headers={h.CANCELS: True})])

@@ -93,7 +93,7 @@ class PostroomFixture:
         Raises:
             UnknownQueue: No queue has this name.
         """
-        declared = registry.find_queue(queue)
+        declared = registry.find_route(queue)
         self._commit()
         bodies = (body for its, name, body in self._published if its == declared.name and declared.job in ("", name))
         return list(map(declared.codec.decode, bodies))

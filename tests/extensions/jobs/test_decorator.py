@@ -24,8 +24,10 @@ from postroom import (
     job,
     queue_json_publish,
 )
+from postroom.core.publish.messages import PublishOptions
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
-from postroom.extensions.jobs.decorator import JobOptions, PublishOptions
+from postroom.extensions.jobs.decorator import JobOptions
+from postroom.extensions.jobs.enqueuer import EnqueueOptions
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -160,7 +162,7 @@ def test_all_options_of_the_underlying_functions_are_known():
         parameters = inspect.signature(function).parameters.values()
         return {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
 
-    assert set(PublishOptions.__annotations__) == options(queue_json_publish)
+    assert set(EnqueueOptions.__annotations__) == set(PublishOptions.__struct_fields__) == options(queue_json_publish)
     of_batches = {"batch_size", "batch_seconds"}
     assert (
         set(JobOptions.__annotations__) - {"queue"} == (options(Queue.__init__) | options(assign_queue)) - of_batches
@@ -224,7 +226,9 @@ def test_two_jobs_with_one_name_are_refused_with_both_places():
     @job
     def notify(): ...
 
-    with pytest.raises(DeclarationError, match=r"test_job.py:\d+ and at .*test_job.py:\d+; .*another name"):
+    with pytest.raises(
+        DeclarationError, match=r"test_decorator.py:\d+ and at .*test_decorator.py:\d+; .*another name"
+    ):
 
         @job("notify")
         def other(): ...

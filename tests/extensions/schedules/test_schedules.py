@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from cryptography.fernet import Fernet
 
+from postroom.core.queues.registry import find_route
 from postroom import Queue, Run, Schedules, Secret, Tick, cron, current_event, flow, job, queue_json_publish
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.core.runtime.runtime import broker, current
@@ -119,7 +120,7 @@ def test_flows_shared_queues_and_older_arguments(postroom, schedules):
 
     schedules.set("digest", digest, {"to": "ada"}, every="1d")
     schedules.set("books", close_books, {"month": 3}, every="1d")
-    digest.own_queue.version = 2
+    find_route(digest).version = 2
     sweep(postroom, after=86400)
     assert sorted(ran, key=str) == [3, "ADA"]
     schedules.run_now("books")

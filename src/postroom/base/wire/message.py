@@ -8,7 +8,7 @@ import math
 import os
 import time
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -36,12 +36,11 @@ MAX_DELAY: Final = 365 * 86400.0
 RESERVED: Final = ("CC", "BCC")  # RabbitMQ reads them as lists of further queues
 
 
-class PayloadWithHeaders(dict[str, Any]):
-    """A payload that adds some of Postroom's own headers to its event."""
+class Content(Struct, frozen=True, gc=False):
+    """An encoded payload, and those of Postroom's own ``headers`` that say how to read it."""
 
-    def __init__(self, payload: Mapping[str, Any], headers: Headers) -> None:
-        super().__init__(payload)
-        self.headers = headers
+    body: bytes
+    headers: Headers = {}
 
 
 class Message(Struct, gc=False):

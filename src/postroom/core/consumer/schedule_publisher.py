@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.schedules.schedule_times import Schedule, Tick
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MissingQueue
@@ -140,6 +140,8 @@ class ScheduledQueue:
     ) -> None:
         self.is_serial = False
         """Whether an event is published only after the previous one has ended."""
+        self.headers: Headers = {}
+        """The headers of its events."""
         self._is_blocked = is_blocked
         self._timetable = timetable or Timetable()
         self._tick_waits = False  # a tick was published since the queue was last found to have room
@@ -269,7 +271,8 @@ class ScheduledQueue:
             return
         self._own = id
         messages = [
-            Message(tick_id(self._queue, due), msgspec.json.encode(Tick(due)), {}, time.time()) for due in claim.times
+            Message(tick_id(self._queue, due), msgspec.json.encode(Tick(due)), dict(self.headers), time.time())
+            for due in claim.times
         ]
         seconds = until - time.monotonic()
         if seconds <= 0:  # another consumer may take it over
@@ -319,7 +322,9 @@ class Schedules:
             self._running[name, schedule] = scheduled, asyncio.get_running_loop().create_task(scheduled.run())
         for queue in queues:
             if queue.schedule is not None:
-                self._running[queue.name, queue.schedule][0].is_serial = queue.runs_serially
+                scheduled, _ = self._running[queue.name, queue.schedule]
+                scheduled.is_serial = queue.runs_serially
+                scheduled.headers = queue.tick_headers
 
     def catching_up(self) -> list[str]:
         """Returns the queues whose schedules have yet to publish events that were due at their start."""

@@ -21,6 +21,7 @@ from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
+from postroom.core.publish.messages import tick_headers
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.worker import BatchWorker, Worker
@@ -321,13 +322,14 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         max_crashes=queue.max_crashes,
         max_bytes=queue.max_bytes,
         schedule=assignment.schedule,
+        tick_headers={} if assignment.schedule is None else tick_headers(assignment),
         keys=assignment.key_rules,
         companions=assignment.companions,
         policy=current().extensions.policy(queue.name, assignment.extensions),
         search_by=queue.search_by,
         keep_details=queue.keep_details,
         jobs={
-            name: JobDeclaration(job.queue.version, job.queue.max_attempts, job.queue.backoff)
+            name: JobDeclaration(job.route.version, job.route.max_attempts, job.route.backoff)
             for name, job in assignment.jobs.items()
         },
         is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),

@@ -26,7 +26,7 @@ from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.base.wire.event import Progress
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
@@ -43,7 +43,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 24
+PROTOCOL = 25
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -94,6 +94,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     keep_details: bool = False
     jobs: dict[str, JobDeclaration] | None = None
     is_job: bool = False
+    tick_headers: Headers = msgspec.field(default_factory=dict)
 
     @property
     def ordered(self) -> bool:

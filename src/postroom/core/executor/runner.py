@@ -25,7 +25,6 @@ from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import encoded
 from postroom.core.queues.assign import Assignment, WorkerKind
 from postroom.core.queues.class_attributes import name_instance
-from postroom.core.queues.queue import Queue
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.extension import Extension, Handler
@@ -231,20 +230,20 @@ class QueueRunner:
     def decode(self, item: Item) -> Any:
         """Returns the payload, upgraded if it has an older version. Raises Undecodable and NeedsNewerCode."""
         headers = item.headers
-        queue = self._queue_of_job(headers) if self._assignment.jobs else self.queue
-        if h.VERSION in headers and h.number(headers, h.VERSION, 1) > queue.version:
-            raise Undecodable(why_newer(headers, queue.version), FailureKind.NEWER)
+        assignment = self._assignment_of_job(headers) if self._assignment.jobs else self._assignment
+        if h.VERSION in headers and h.number(headers, h.VERSION, 1) > assignment.route.version:
+            raise Undecodable(why_newer(headers, assignment.route.version), FailureKind.NEWER)
         try:
-            return queue.decode(item, self.clock)
+            return assignment.decode(item, self.clock)
         except BadBody as error:
             raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 
-    def _queue_of_job(self, headers: Headers) -> Queue[Any]:
+    def _assignment_of_job(self, headers: Headers) -> Assignment:
         if not (name := h.name_of(headers)):
             raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
         if (job := self._assignment.jobs.get(name)) is None:
             raise Undecodable(why_newer(headers, None), FailureKind.NEWER)
-        return job.queue
+        return job
 
     def stop(self) -> None:
         if self._worker is not None:

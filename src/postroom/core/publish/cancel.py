@@ -53,7 +53,7 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     cancelled later, or may run.
     """
     refuse_async("cancel_event", "acancel_event", connection)
-    declared = registry.find_queue(queue)
+    declared = registry.find_route(queue)
     if not may_be_id(declared.name, event_id):
         return False
     request = CancelRequest(declared.name, id_for_job(declared.job, event_id), running, connection, declared.job)

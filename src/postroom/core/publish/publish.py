@@ -7,31 +7,18 @@ from functools import partial
 from typing import Any, TypeVar
 
 from postroom.base.system.threads import refuse_on_a_loop, serving, start
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import (
-    MAX_DELAY,
-    Header,
-    Headers,
-    Message,
-    PayloadWithHeaders,
-    bounded_key,
-    check_headers,
-    check_id,
-    id_for_job,
-    new_id,
-    new_ids,
-)
+from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
-from postroom.core.queues.queue import Queue
-from postroom.core.runtime.attempt import running
+from postroom.core.queues.queue import Queue, Route
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, PublishUnknown
 
 from .at_call import joins_at_call
+from .messages import PublishOptions, content_of_json, delay_in_seconds, message_of, messages_of
 
 P = TypeVar("P")
 T = TypeVar("T")
@@ -106,10 +93,24 @@ def queue_json_publish(
     if processor is not None and not callable(processor):
         raise TypeError(f"queue_json_publish takes its options by name, such as delay={processor!r:.80}")
     refuse_async("queue_json_publish", "aqueue_json_publish", connection)
-    declared = registry.find_queue(queue)
-    all_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
-    message = message_of(declared, payload, event_id, all_headers)
-    send_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, using, connection)
+    route = registry.find_route(queue)
+    options = PublishOptions(
+        delay=delay,
+        at=at,
+        expires=expires,
+        urgent=urgent,
+        priority=priority,
+        timeout=timeout,
+        hard_timeout=hard_timeout,
+        event_id=event_id,
+        name=name,
+        headers=headers,
+        outbox=outbox,
+        using=using,
+        connection=connection,
+    )
+    message = message_of(route, Content(route.encode(payload)), options)
+    send(route, [message], options)
     return message.id
 
 
@@ -137,10 +138,23 @@ async def aqueue_json_publish(
     asyncpg or of async psycopg. In Django it joins the transaction that the ORM's ``acreate`` would join, such as
     that of a caller of ``async_to_sync``.
     """
-    declared = registry.find_queue(queue)
-    all_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
-    message = message_of(declared, payload, event_id, all_headers)
-    await asend_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, connection)
+    route = registry.find_route(queue)
+    options = PublishOptions(
+        delay=delay,
+        at=at,
+        expires=expires,
+        urgent=urgent,
+        priority=priority,
+        timeout=timeout,
+        hard_timeout=hard_timeout,
+        event_id=event_id,
+        name=name,
+        headers=headers,
+        outbox=outbox,
+        connection=connection,
+    )
+    message = message_of(route, Content(route.encode(payload)), options)
+    await asend(route, [message], options)
     return message.id
 
 
@@ -171,11 +185,23 @@ def queue_json_publish_many(
             events that are not, or may not be, in the queue. ``publish_timeout`` applies to each window.
     """
     refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
-    declared = registry.find_queue(queue)
-    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
-    seconds = delay_in_seconds(declared, delay, at)
-    messages = _messages_of(declared, payloads, common)
-    send_messages(declared.name, messages, seconds, outbox, using, connection)
+    route = registry.find_route(queue)
+    options = PublishOptions(
+        delay=delay,
+        at=at,
+        expires=expires,
+        urgent=urgent,
+        priority=priority,
+        timeout=timeout,
+        hard_timeout=hard_timeout,
+        name=name,
+        headers=headers,
+        outbox=outbox,
+        using=using,
+        connection=connection,
+    )
+    messages = messages_of(route, _contents(route, payloads), options)
+    send(route, messages, options)
     return [message.id for message in messages]
 
 
@@ -197,236 +223,29 @@ async def aqueue_json_publish_many(
     connection: Any = None,
 ) -> list[str]:
     """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
-    declared = registry.find_queue(queue)
-    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name, priority)
-    seconds = delay_in_seconds(declared, delay, at)
-    messages = _messages_of(declared, payloads, common)
-    await asend_messages(declared.name, messages, seconds, outbox, connection)
+    route = registry.find_route(queue)
+    options = PublishOptions(
+        delay=delay,
+        at=at,
+        expires=expires,
+        urgent=urgent,
+        priority=priority,
+        timeout=timeout,
+        hard_timeout=hard_timeout,
+        name=name,
+        headers=headers,
+        outbox=outbox,
+        connection=connection,
+    )
+    messages = messages_of(route, _contents(route, payloads), options)
+    await asend(route, messages, options)
     return [message.id for message in messages]
 
 
-# Validation
-
-
-def new_message(
-    queue: Queue[Any],
-    payload: Any,
-    event_id: str,
-    *,
-    priority: int = 0,
-    name: str | None = None,
-    headers: Headers | None = None,
-) -> Message:
-    """Returns the message that ``queue_json_publish`` would send with these options, and raises as that does.
-    ``headers`` are not validated, so they may be Postroom's own. A priority that the queue lacks becomes the
-    nearest that it has."""
-    nearest = next(level for level in (priority, int(priority > 0), 0) if _takes_priority(queue, level))
-    own = headers_of(queue, None, event_name=name, priority=nearest)
-    return message_of(queue, payload, event_id, headers | own if headers else own)
-
-
-def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: Headers) -> Message:
-    """Returns the message for a new event. Raises WrongPayload, and PostroomError for an invalid id."""
-    body = queue.encode(payload)
-    if type(payload) is PayloadWithHeaders:
-        headers = headers | payload.headers
-    if event_id is None:
-        event_id = new_id()
-    else:
-        check_id(queue.name, event_id)
-    if job := _job_of(queue, headers):
-        check_id(queue.name, event_id := id_for_job(job, event_id))
-    return Message(event_id, body, with_key(queue, body, _with_parent(queue, event_id, headers)), time.time())
-
-
-def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) -> list[Message]:
+def _contents(route: Route[Any], payloads: Iterable[Any]) -> Iterable[Content]:
     if not isinstance(payloads, Iterable):
-        raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
-    common = _with_parent(queue, None, common)
-    bodies, all_headers = [], []
-    for payload in payloads:
-        bodies.append(queue.encode(payload))
-        all_headers.append(common | payload.headers if type(payload) is PayloadWithHeaders else common.copy())
-    now = time.time()
-    ids = new_ids(len(bodies))
-    if job := _job_of(queue, common):
-        ids = [id_for_job(job, each) for each in ids]
-    return [
-        Message(event_id, body, with_key(queue, body, headers), now)
-        for event_id, body, headers in zip(ids, bodies, all_headers, strict=True)
-    ]
-
-
-def _job_of(queue: Queue[Any], headers: Headers) -> str:
-    """Returns the job of a new event if jobs share the queue, or else an empty string."""
-    return queue.job or (h.name_of(headers) if queue.is_shared else "")
-
-
-def _with_parent(queue: Queue[Any], event_id: str | None, headers: Headers) -> Headers:
-    """Adds the running event, if any, to the headers as the new event's parent, and returns them. An event that is
-    published again with its own id, as by a worker that retries it itself, keeps its parent."""
-    if (attempt := running.get()) is None:
-        return headers
-    parent = attempt.events[0].id if len(attempt.events) == 1 else ""
-    if (attempt.queue, parent) != (queue.name, event_id):
-        headers[h.PARENT] = f"{attempt.queue} {parent}"
-    elif h.PARENT in attempt.messages[0].headers:
-        headers[h.PARENT] = attempt.messages[0].headers[h.PARENT]
-    return headers
-
-
-def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
-    """Adds the event's keys to the headers if the queue has any, and returns them."""
-    if not queue.has_keys:
-        return headers
-    # The keys are read from the decoded body, so that they match the payload that the worker will see.
-    payload = queue.codec.decode(body) if queue.keys else None
-    if queue.order is not None:
-        headers[h.KEY] = queue.order.key(payload)
-    if queue.throttle is not None:
-        headers[h.LIMIT_KEY] = "" if queue.counted_by is None else queue.counted_by.key(payload)
-    if queue.fair_by is not None:
-        headers[h.FAIR_KEY] = queue.fair_by.key(payload)
-    if queue.unique_by is None:
-        return headers
-    if queue.unique_by is queue.counted_by:
-        headers[h.UNIQUE_BY] = queue.unique_by.name
-    else:  # with ``UNIQUE_BY``, release 0.4 would keep one event of each limit key
-        key = f"{queue.job} {queue.unique_by.name}={queue.unique_by.key(payload)}"
-        headers[h.UNIQUE_KEY] = bounded_key(key.lstrip())
-    return headers
-
-
-def headers_of(
-    queue: Queue[Any],
-    headers: Mapping[str, Header] | None,
-    expires: float | timedelta | None = None,
-    urgent: bool = False,
-    timeout: float | timedelta | None = None,
-    hard_timeout: float | timedelta | None = None,
-    event_name: str | None = None,
-    priority: int | None = None,
-) -> Headers:
-    """Returns a new event's headers: the publisher's own, and its version, deadline, urgency, time limits and name.
-    Raises PostroomError."""
-    fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
-    if queue.marks_calls:
-        fresh[h.CALL] = True
-    if urgent or priority is not None:
-        fresh |= _priority(queue, urgent, priority)
-    if expires is not None:
-        if queue.uniqueness is not None and (queue.uniqueness.debounce or queue.uniqueness.keep == "first"):
-            raise PostroomError(
-                f'{queue.job or queue.name!r} has debounce or keep="first", which would not hold for a job that '
-                "expires: leave out expires=, and raise Drop if it is too late"
-            )
-        fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
-    if timeout is not None or hard_timeout is not None:
-        fresh |= _time_limits(queue, timeout, hard_timeout)
-    if event_name is not None or queue.job or queue.is_shared:
-        fresh[h.NAME] = _name(queue, event_name)
-    if not headers:
-        return fresh
-    if not isinstance(headers, Mapping):
-        raise PostroomError(
-            f'headers {headers!r:.80} for queue {queue.name!r}: give a dict such as {{"tenant": "ada"}}'
-        )
-    for name, value in headers.items():
-        if str(name).lower().startswith((h.PREFIX, "x-")):
-            raise PostroomError(
-                f"header {name!r} for queue {queue.name!r}: names that start with {h.PREFIX!r} or 'x-' are taken"
-            )
-        fresh[name] = value
-    check_headers(queue.name, fresh)
-    return fresh
-
-
-def _takes_priority(queue: Queue[Any], priority: int) -> bool:
-    """Returns whether the queue's events may have this priority."""
-    if queue.order is not None:
-        return priority == 0
-    return priority in (0, 1) or queue.has_keys or queue.priorities
-
-
-def _priority(queue: Queue[Any], urgent: bool, priority: int | None) -> Headers:
-    if priority is None:
-        priority = int(urgent)
-    elif type(priority) is not int or abs(priority) > h.MAX_PRIORITY:
-        raise PostroomError(f"priority {priority!r:.80} for queue {queue.name!r}: give a whole number from -2 to 2")
-    elif urgent and priority != 1:
-        raise PostroomError(f"queue {queue.name!r}: urgent=True means priority=1; give only one of the two")
-    if not _takes_priority(queue, priority):
-        raise PostroomError(
-            f"queue {queue.name!r} has only the priorities 0 and 1: declare it with priorities=True"
-            if queue.order is None
-            else f"queue {queue.name!r} has order_by, and an urgent job would overtake earlier ones of its key: "
-            "leave out urgent=True and priority=, or use another queue"
-        )
-    headers: Headers = {h.URGENT: True} if priority > 0 else {}
-    return headers if priority in (0, 1) else headers | {h.PRIORITY: priority}
-
-
-def _name(queue: Queue[Any], name: str | None) -> str:
-    if queue.job:
-        if name not in (None, queue.job):
-            raise PostroomError(f"job {queue.job!r} shares its queue, and the name selects the job: leave out name=")
-        return queue.job
-    if name is None:
-        raise PostroomError(f"jobs share the queue {queue.name!r}: enqueue one of them, or give its name instead")
-    if not (isinstance(name, str) and 0 < len(name) <= h.MAX_NAME_LENGTH and name.isprintable()):
-        raise PostroomError(
-            f"name {name!r:.80} for queue {queue.name!r}: give 1 to {h.MAX_NAME_LENGTH} printable characters"
-        )
-    return name
-
-
-def _time_limits(
-    queue: Queue[Any], soft: float | timedelta | None, hard: float | timedelta | None
-) -> dict[str, float]:
-    limits = {}
-    for name, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
-        if value is not None:
-            limits[header] = _seconds(name, value, queue)
-            if not limits[header] or value is True:
-                raise PostroomError(f"{name} {value!r} for queue {queue.name!r}: give more than 0 seconds")
-    if len(limits) == 2 and limits[h.HARD_TIMEOUT] < limits[h.TIMEOUT]:
-        raise PostroomError(
-            f"hard_timeout {hard!r} for queue {queue.name!r} is shorter than timeout {soft!r}: give at least as much"
-        )
-    return limits
-
-
-def delay_in_seconds(queue: Queue[Any], delay: float | timedelta, at: datetime | None = None) -> float:
-    """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
-    if at is None and delay == 0:
-        return 0.0
-    if at is not None:
-        if delay:
-            raise PostroomError(f"queue {queue.name!r}: give delay= or at=, not both")
-        if getattr(at, "tzinfo", None) is None:
-            raise PostroomError(
-                f"at={at!r} for queue {queue.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
-                " timezone.now(), plus what is to pass"
-            )
-        delay = max(0.0, at.timestamp() - time.time())
-        if delay > MAX_DELAY:
-            raise PostroomError(f"at={at} for queue {queue.name!r} is more than a year away: give an earlier time")
-    seconds = _seconds("delay", delay, queue)
-    if seconds and queue.order is not None:
-        raise PostroomError(
-            f"queue {queue.name!r} has order_by, and a delayed job has no place in an order: "
-            "enqueue it when it is due"
-        )
-    return seconds
-
-
-def _seconds(name: str, value: float | timedelta, queue: Queue[Any]) -> float:
-    seconds = value if isinstance(value, int | float) else getattr(value, "total_seconds", lambda: -1)()
-    if not 0 <= seconds <= MAX_DELAY:
-        raise PostroomError(
-            f"{name} {value!r} for queue {queue.name!r}: give seconds or a timedelta, from 0 to a year"
-        )
-    return float(seconds)
+        raise PostroomError(f"payloads {payloads!r:.80} for queue {route.name!r}: give a list of them")
+    return map(Content, map(route.encode, payloads))
 
 
 def refuse_async(name: str, twin: str, connection: Any) -> None:
@@ -446,6 +265,26 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
 
 
 # Sending
+
+
+def publish_json(route: Route[Any], data: Any, options: PublishOptions, original: Headers | None = None) -> str:
+    """Publishes JSON that somebody has typed, as ``content_of_json`` reads it, and returns the event's id."""
+    message = message_of(route, content_of_json(route, data, original), options)
+    send(route, [message], options)
+    return message.id
+
+
+def send(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
+    """Sends the messages with the delay and in the transaction that the options name. Raises as
+    ``queue_json_publish`` does."""
+    delay = delay_in_seconds(route, options.delay, options.at)
+    send_messages(route.name, messages, delay, options.outbox, options.using, options.connection)
+
+
+async def asend(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
+    """Does what ``send`` does, without blocking the event loop."""
+    delay = delay_in_seconds(route, options.delay, options.at)
+    await asend_messages(route.name, messages, delay, options.outbox, options.connection)
 
 
 async def asend_messages(
@@ -534,15 +373,15 @@ def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float
     target.publish(queue, messages, delay, seconds)
 
 
-def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]) -> None:
-    """Calls ``send`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has added a
-    header that no broker would carry."""
+def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], None]) -> None:
+    """Calls ``publish`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has
+    added a header that no broker would carry."""
     extensions = current().extensions.select(Extension.around_publish)
     if not extensions:
-        send()
+        publish()
         return
     messages = list(messages)
     with entered([partial(each.around_publish, queue, messages) for each in extensions]):
         for message in messages:
             check_headers(queue, message.headers)
-        send()
+        publish()

@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import ServiceThread, gate, refuse_on_a_loop, serving
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Header, Message
+from postroom.base.wire.message import Content, Header, Message
 from postroom.base.wire.reply import Reply, returned
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.runtime import current
 from postroom.errors import NoReply, PostroomError
 
-from .publish import headers_of, message_of, surrounded
+from .messages import PublishOptions, message_of
+from .publish import surrounded
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # only requests need it
@@ -131,12 +132,13 @@ _abandoned: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", 
 def _request(
     queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
 ) -> tuple[Queue[Any], Message]:
-    declared = registry.find_queue(queue)
+    route = registry.find_route(queue)
+    declared = route.queue
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
         raise PostroomError(
             f"timeout {timeout!r} for a request of queue {declared.name!r}: give seconds, more than 0, up to a day"
         )
-    message = message_of(declared, payload, None, headers_of(declared, headers, urgent=urgent))
+    message = message_of(route, Content(route.encode(payload)), PublishOptions(headers=headers, urgent=urgent))
     message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
     message.headers[h.DEADLINE] = message.published + timeout
     return declared, message

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
 from functools import wraps
-from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin
+from typing import Any, ClassVar, Protocol, TypeVar, cast, get_args, get_origin
 
 from msgspec import Struct, structs
 
@@ -15,13 +15,13 @@ from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, sched
 from postroom.base.system.annotations import signature, type_hint, without_metadata
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
-from postroom.base.wire.message import Headers
+from postroom.base.wire.message import Content, Headers, Message
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from . import class_attributes
-from .declaring import SourceLine, declares, expect, here, refuse_declaration
-from .queue import Queue
+from .declaring import SourceLine, declares, expect, here, in_seconds, refuse_declaration
+from .queue import Queue, Route
 from .worker import BatchWorker, Worker
 
 W = TypeVar("W", bound=Callable[..., Any])
@@ -72,12 +72,29 @@ class Options(Struct, frozen=True, kw_only=True):
     steady: tuple[float, float] = (30.0, 60.0)
 
 
+class Calls(Protocol):
+    """What the core needs of the definition of a job or a flow, whose payloads are the arguments of calls."""
+
+    def content_of_json(self, data: Any, original: Headers | None = None) -> Content:
+        """Returns the content for arguments that somebody has typed. Raises WrongPayload."""
+
+    def content_of_stored(self, payload: Any, headers: Headers) -> Content:
+        """Returns the content for a payload that other code may have stored. Raises WrongPayload."""
+
+    def tick_content(self) -> Content:
+        """Returns the content of a call without arguments. Raises WrongPayload."""
+
+    def decode(self, event: Message, clock: Callable[[], float]) -> Any:
+        """Returns an event's payload. Raises BadBody and NeedsNewerCode."""
+
+
 class Assignment(Struct, frozen=True):
     """A worker and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
     queues that a consumer of this one serves too. If jobs share the queue, ``jobs`` has their own assignments.
-    ``options`` then covers them all, and ``target`` calls the one that the event names."""
+    ``options`` then covers them all, and ``target`` calls the one that the event names. ``calls`` is set for a job or
+    a flow."""
 
-    queue: Queue[Any]
+    route: Route[Any]
     target: Any
     kind: WorkerKind
     options: Options
@@ -87,6 +104,15 @@ class Assignment(Struct, frozen=True):
     extensions: tuple[str, ...] = ()
     companions: tuple[str, ...] = ()
     jobs: "Mapping[str, Assignment]" = {}
+    calls: Calls | None = None
+
+    @property
+    def queue(self) -> Queue[Any]:
+        return self.route.queue
+
+    def decode(self, event: Message, clock: Callable[[], float]) -> Any:
+        """Returns an event's payload. Raises BadBody and NeedsNewerCode."""
+        return self.route.decode(event) if self.calls is None else self.calls.decode(event, clock)
 
     def for_event(self, headers: Headers) -> "Assignment":
         """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""
@@ -96,8 +122,8 @@ class Assignment(Struct, frozen=True):
     def key_rules(self) -> KeyRules | None:
         """The queue's options for keys, limits and priorities, with those of its jobs. None if it has none."""
         queue = self.queue
-        queues = {name: job.queue for name, job in self.jobs.items()} or {"": queue}
-        unique = {name: own.uniqueness for name, own in queues.items() if own.uniqueness is not None}
+        routes = [job.route for job in self.jobs.values()] or [self.route]
+        unique = {route.job: route.uniqueness for route in routes if route.uniqueness is not None}
         keys = {h.FAIR_KEY: queue.fair_by, h.LIMIT_KEY: queue.counted_by}
         fields = {header: key.name for header, key in keys.items() if key is not None and key.is_field}
         is_ordered, is_fair = queue.order is not None, queue.fair_by is not None
@@ -110,9 +136,17 @@ class Assignment(Struct, frozen=True):
         return f"{self.target.__module__}.{self.target.__qualname__}"
 
 
+Duration = float | timedelta
+
+
 class _OtherOptions(Options, frozen=True, kw_only=True):
     """Adds the options that are not sent to the consumer in this form."""
 
+    timeout: Duration | None = DEFAULT_TIMEOUT  # type: ignore[assignment]
+    batch_seconds: Duration = 1.0  # type: ignore[assignment]
+    keep_results: Duration | None = None  # type: ignore[assignment]
+    burst: tuple[Duration, Duration] = Options().burst  # type: ignore[assignment]
+    steady: tuple[Duration, Duration] = Options().steady  # type: ignore[assignment]
     every: "str | float | timedelta | Schedule | None" = None
     missed: Missed = "latest"
     retry_rules: Mapping[type[Exception], RetryRule] | None = None
@@ -122,6 +156,8 @@ class AssignQueue(_OtherOptions, frozen=True):
     """Assigns the decorated worker to a queue. Each queue has one worker.
 
     The worker is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async.
+
+    Each option that takes seconds also takes a ``timedelta``.
 
     A worker class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and
     ``sleep_delay``. The options given here win.
@@ -188,22 +224,37 @@ class AssignQueue(_OtherOptions, frozen=True):
             why = f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the worker, "
             refuse_declaration(DeclarationError(f"{why}with a Queue or the name of one"))
 
+    def in_seconds(self) -> Options:
+        """Returns the options for the consumer, with seconds in the place of each ``timedelta``."""
+        values: dict[str, Any] = {name: in_seconds(getattr(self, name)) for name in Options.__struct_fields__}
+        for name in ("burst", "steady"):
+            if isinstance(values[name], tuple | list):
+                values[name] = tuple(map(in_seconds, values[name]))
+        return Options(**values)
+
     def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
         if isinstance(self.queue, Queue | str):
             try:
-                _add(self.assignment_for(target, extensions, companions))
+                register(self.assignment_for(target, extensions, companions))
             except DeclarationError as error:
                 refuse_declaration(error)
         return target
 
     def assignment_for(
-        self, target: Any, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()
+        self,
+        target: Any,
+        extensions: tuple[str, ...] = (),
+        companions: tuple[str, ...] = (),
+        route: Route[Any] | None = None,
     ) -> Assignment:
         """Validates this declaration for the worker ``target``, and returns its assignment without registering it. A
-        queue that is only named is declared. Raises DeclarationError."""
+        queue that is only named is declared. ``route`` is that of a job on a shared queue. Raises
+        DeclarationError."""
         kind = _kind(target)
-        queue = _queue_for(self.queue, target)
-        _check(queue.name, kind, self)
+        route = route or _queue_for(self.queue, target)
+        queue = route.queue
+        options = self.in_seconds()
+        _check(queue.name, kind, options)
         rules = {} if self.retry_rules is None else self.retry_rules
         _check_rules(queue.name, rules)
         if queue.order is not None and kind.is_batch:
@@ -216,18 +267,17 @@ class AssignQueue(_OtherOptions, frozen=True):
                 f"queue {queue.name!r} has a limit, a rate, unique_by, fair_by or priorities, which are for single "
                 "events: use a Worker, or a function"
             )
-        if queue.unique and self.once:
+        if route.unique and self.once:
             raise DeclarationError(
                 f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
                 "could have replaced another that must run. Use one of the two"
             )
-        options = Options(**{name: getattr(self, name) for name in Options.__struct_fields__})
         schedule = None if self.every is None else _schedule(queue, self.every, self.missed)
         if options.once:
             extensions += ("once",)
         if options.keep_results is not None:
             extensions += ("results",)
-        return Assignment(queue, target, kind, options, rules, here(), schedule, extensions, companions)
+        return Assignment(route, target, kind, options, rules, here(), schedule, extensions, companions)
 
 
 class AssignWorker(AssignQueue, frozen=True):
@@ -290,7 +340,8 @@ def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", mi
     return schedule
 
 
-def _add(assignment: Assignment) -> None:
+def register(assignment: Assignment) -> None:
+    """Makes this the worker of its queue. Raises DeclarationError if the queue has another."""
     name = assignment.queue.name
     assigned = current().registry.assignments
     known = assigned.get(name)

@@ -5,7 +5,6 @@ events from other programs always run. A rate starts afresh when the queue's opt
 a crash or failover of PostgreSQL. Batch workers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
 """
 
-import copy
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -25,21 +24,22 @@ from typing import (
 
 from postroom.base.policy.key_rules import Keep, Throttle, Uniqueness
 from postroom.base.schedules.schedule_times import UNIT_SECONDS
-from postroom.base.system.annotations import field_names
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
-from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY, Message, bounded_key
+from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY, Message
 from postroom.base.wire.secret import SET_A_KEY
 from postroom.core.runtime.runtime import current
-from postroom.errors import DeclarationError, WrongPayload, did_you_mean
+from postroom.errors import DeclarationError, WrongPayload
 
-from .declaring import SourceLine, declares, expect, here, refuse_declaration
+from .declaring import SourceLine, declares, expect, here, in_seconds, refuse_declaration
+from .payload_key import PayloadKey
 
 P = TypeVar("P")
 
 
 MAX_SEARCH_FIELDS: Final = 10
 DEBOUNCE_MAX_FACTOR: Final = 10
+INHERITED_OPTIONS: Final = ("max_attempts", "backoff", "version", "upgrade")
 UNIQUENESS_OPTIONS: Final = ("unique_by", "keep", "debounce", "debounce_max")
 
 
@@ -51,7 +51,7 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     """The options of ``Queue``, for type checkers."""
 
     max_attempts: int
-    backoff: float
+    backoff: float | timedelta
     max_crashes: int
     max_bytes: int
     version: int
@@ -70,46 +70,187 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     keep_details: bool
 
 
-class Queue(Generic[P]):
+class Route(Generic[P]):
+    """The way of one kind of payload into a ``queue`` and out of it: its type, its version, its retries and its
+    unique key. A ``Queue`` is the route of its own payloads. Each ``job`` on a shared queue has another."""
+
+    def __init__(
+        self,
+        queue: "Queue[Any]",
+        job: str,
+        max_attempts: int,
+        backoff: float | timedelta,
+        version: int,
+        upgrade: Callable[[Any, int], Any] | None,
+    ) -> None:
+        self.queue = queue
+        self.name: str = queue.name
+        """The name of the queue."""
+        self.job = job
+        self.max_attempts = max_attempts
+        self.backoff = in_seconds(backoff)
+        self.version = version
+        self.upgrade = upgrade
+        self.codec: Codec[P] = Codec(Any)
+        self.unique_by: PayloadKey | None = None
+        self.uniqueness: Uniqueness | None = None
+
+    @staticmethod
+    def of_job(queue: "Queue[Any]", job: str, payload: Any, options: Mapping[str, Any]) -> "Route[Any]":
+        """Returns the route of a job on a shared queue. Its ``options``, such as its retries and its version, replace
+        those of the queue. Raises DeclarationError."""
+        if not _NAME.fullmatch(job):
+            raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
+        inherited = {option: options.get(option, getattr(queue, option)) for option in INHERITED_OPTIONS}
+        route: Route[Any] = Route(queue, job, **inherited)
+        route._check_retries_and_version()
+        route.codec = Codec(payload)
+        route._set_uniqueness(**{option: options[option] for option in UNIQUENESS_OPTIONS if option in options})
+        for key in route.keys:
+            key.check(payload)
+        route._warn_without_key()
+        return route
+
+    @property
+    def label(self) -> str:
+        """The name of the job if it shares its queue, and otherwise that of the queue."""
+        return self.job or self.name
+
+    @property
+    def payload(self) -> Any:
+        """The type of the payloads; ``Any`` where none was given."""
+        return self.codec.type
+
+    @property
+    def unique(self) -> bool:
+        """Whether it has ``unique_by``."""
+        return self.unique_by is not None
+
+    @property
+    def keys(self) -> list[PayloadKey]:
+        """The keys that a publish reads from the payload."""
+        queue = self.queue
+        return [key for key in (queue.order, queue.counted_by, queue.fair_by, self.unique_by) if key is not None]
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the events have keys, by which a broker may shard them."""
+        queue = self.queue
+        return queue.throttle is not None or queue.order is not None or queue.fair_by is not None or self.unique
+
+    def encode(self, payload: Any) -> bytes:
+        """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
+        return self.check_size(self.codec.encode(self.name, payload))
+
+    def check_size(self, body: bytes) -> bytes:
+        """Returns an encoded payload, or raises WrongPayload if it exceeds ``max_bytes``."""
+        if len(body) > self.queue.max_bytes:
+            raise WrongPayload(
+                f"the payload for queue {self.name!r} is {len(body)} bytes as JSON, its max_bytes is "
+                f"{self.queue.max_bytes}; pass a reference to what is large"
+            )
+        return body
+
+    def decode(self, event: Message) -> P:
+        """Returns an event's payload, upgraded if it has an older version. Raises BadBody and NeedsNewerCode."""
+        if not self.is_outdated(event):
+            return self.codec.decode(event.body)
+        assert self.upgrade is not None
+        version = _version_of(event)
+        data = parse(event.body)
+        try:
+            data = self.upgrade(data, version)
+        except Exception as error:
+            raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
+        return self.codec.convert(data)
+
+    def is_outdated(self, event: Message) -> bool:
+        """Returns whether the event's payload has an older version."""
+        return self.version > 1 and _version_of(event) < self.version
+
+    def _check_retries_and_version(self) -> None:
+        name = self.name
+        self.max_attempts = _whole_number(name, "max_attempts", self.max_attempts)
+        self.version = _whole_number(name, "version", self.version)
+        expect(name, "backoff", self.backoff, int | float, "seconds, such as 5", least=0)
+        if self.upgrade is not None and not callable(self.upgrade):
+            raise DeclarationError(
+                f"queue {name!r}: upgrade is {self.upgrade!r}; give a function of data and version"
+            )
+        if self.version > 1 and self.upgrade is None:
+            raise DeclarationError(
+                f"queue {name!r} is at version {self.version}: give upgrade=, which turns older events into it"
+            )
+
+    def _set_uniqueness(
+        self,
+        unique_by: str | Callable[[Any], str | int] | None = None,
+        keep: Keep = "latest",
+        debounce: float | timedelta | None = None,
+        debounce_max: float | timedelta | None = None,
+    ) -> None:
+        """Validates and sets ``unique_by`` and the options that go with it. Raises DeclarationError."""
+        name = self.label
+        if keep not in ("latest", "first"):
+            raise DeclarationError(f'queue {name!r}: keep is {keep!r}; give "latest" or "first"')
+        quiet, longest = _seconds(name, "debounce", debounce), _seconds(name, "debounce_max", debounce_max)
+        if longest and not 0 < quiet <= longest:
+            raise DeclarationError(
+                f"queue {name!r}: debounce_max needs a debounce of at most {longest:g} s, "
+                f"such as debounce={longest / 10:g}"
+            )
+        if unique_by is None:
+            if quiet or keep != "latest":
+                option = "debounce" if quiet else "keep"
+                raise DeclarationError(f"queue {name!r}: {option} compares the jobs of a key; give unique_by= too")
+            return
+        if self.queue.order is not None:
+            raise DeclarationError(
+                f"queue {name!r} has order_by, which runs every job of a key, one at a time: leave out unique_by"
+            )
+        self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
+        self.uniqueness = Uniqueness(keep, quiet, longest or DEBOUNCE_MAX_FACTOR * quiet)
+
+    def _warn_without_key(self) -> None:
+        configuration = current().configuration
+        if self.codec.has_secrets and not configuration.encryption_keys() and not configuration.awaits_django():
+            import logging
+
+            text = "%s takes a secret, which cannot be stored without a key: %s, before this declaration"
+            logging.getLogger("postroom").warning(text, self.label, SET_A_KEY)
+
+
+class Queue(Route[P]):
     """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
     Give a key as the name of a field of the payload, or as a function of the payload. Its value is a string or an
     integer.
 
-    Args:
-        name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
-            in ``.dead`` or ``.stream``.
-        payload: A dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON type. The default is the
-            type in the worker's annotation, or else any JSON.
-        max_attempts: An event becomes a dead letter after this many failed attempts, including crashes.
-        backoff: The longest delay before the first retry, in seconds. It doubles with each retry, up to an hour. The
-            actual delay is random, between 0 and this maximum.
-        max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
-            counts only towards ``max_attempts``.
-        max_bytes: A larger payload is refused by a publish, and buried if another program has published it. The
-            default is 1 MiB, and the maximum 16 MiB.
-        version: The version of the payload. An event without a version has version 1, and one with a newer version
-            waits for newer code.
-        upgrade: ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is
-            decoded. It is required if ``version`` is above 1.
-        order_by: A key. Events with the same key run one at a time, in the order of their publishing. The later ones
-            wait while a failed event is retried, for up to 10 minutes, or for as long as its ``Retry`` says. It
-            cannot be combined with ``unique_by``.
-        limit: How many events may run at the same time, on all machines together.
-        rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
-        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
-            be combined with ``limit_by``.
-        unique_by: A key. Of the waiting events with the same key, only one runs. Without ``limit_by``, the key also
-            applies to ``rate``, and to ``limit``, which is then 1 by default.
-        keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
-            new event is skipped while another waits, runs or awaits a retry.
-        debounce: With ``unique_by``, the seconds without a new event of its key after which an event runs.
-        debounce_max: The most seconds for which new events can postpone that. The default is 10 times ``debounce``.
-        priorities: The events may have any ``priority``. A queue with a key or a limit allows that anyway.
-        search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the history, as in
-            ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
-        keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
+    Args: name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
+    in ``.dead`` or ``.stream``. payload: A dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON
+    type. The default is the type in the worker's annotation, or else any JSON. max_attempts: An event becomes a dead
+    letter after this many failed attempts, including crashes. backoff: The longest delay before the first retry, as
+    seconds or a ``timedelta``. It doubles with each retry, up to an hour. The actual delay is random, between 0 and
+    this maximum. max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the
+    time limit counts only towards ``max_attempts``. max_bytes: A larger payload is refused by a publish, and buried
+    if another program has published it. The default is 1 MiB, and the maximum 16 MiB. version: The version of the
+    payload. An event without a version has version 1, and one with a newer version waits for newer code. upgrade:
+    ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is decoded. It is
+    required if ``version`` is above 1. order_by: A key. Events with the same key run one at a time, in the order of
+    their publishing. The later ones wait while a failed event is retried, for up to 10 minutes, or for as long as its
+    ``Retry`` says. It cannot be combined with ``unique_by``. limit: How many events may run at the same time, on all
+    machines together. rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s,
+    m, h, d). limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take
+    turns. fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It
+    cannot be combined with ``limit_by``. unique_by: A key. Of the waiting events with the same key, only one runs.
+    Without ``limit_by``, the key also applies to ``rate``, and to ``limit``, which is then 1 by default. keep: Which
+    event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a new event is
+    skipped while another waits, runs or awaits a retry. debounce: With ``unique_by``, the seconds without a new event
+    of its key after which an event runs. debounce_max: The most seconds for which new events can postpone that. The
+    default is 10 times ``debounce``. priorities: The events may have any ``priority``. A queue with a key or a limit
+    allows that anyway. search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the
+    history, as in ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
+    keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
 
     Raises:
         DeclarationError: The name or an option is invalid, or the queue is declared twice.
@@ -126,7 +267,7 @@ class Queue(Generic[P]):
         payload: Any = Any,
         *,
         max_attempts: int = 10,
-        backoff: float = 5.0,
+        backoff: float | timedelta = 5.0,
         max_crashes: int = 3,
         max_bytes: int = 1 << 20,
         version: int = 1,
@@ -145,20 +286,14 @@ class Queue(Generic[P]):
         keep_details: bool = False,
     ) -> None:
         self.name = name
-        self.max_attempts = max_attempts
-        self.backoff = backoff
+        super().__init__(self, "", max_attempts, backoff, version, upgrade)
         self.max_crashes = max_crashes
         self.max_bytes = max_bytes
-        self.version = version
-        self.upgrade = upgrade
-        self.codec: Codec[P] = Codec(Any)
         self.order: PayloadKey | None = None
         self.throttle: Throttle | None = None
         self.counted_by: PayloadKey | None = None
         """The key to which the limits apply."""
         self.fair_by: PayloadKey | None = None
-        self.unique_by: PayloadKey | None = None
-        self.uniqueness: Uniqueness | None = None
         self.priorities = priorities
         self.search_by: tuple[str, ...] = ()
         self.keep_details = False
@@ -166,14 +301,6 @@ class Queue(Generic[P]):
         """Whether jobs share the queue, so that each event must name its job."""
         self.is_implied = False
         """Whether ``@job(queue=…)`` has declared the queue, because it was given only a name."""
-        self.job = ""
-        self.shared: Queue[Any] | None = None
-        """In the result of ``for_job``: the job's name, and the queue that was declared."""
-        self.adapt: Callable[[Message, Callable[[], float]], bytes] | None = None
-        """For a job or a flow: returns the body to decode, given an event and the clock. The code that has enqueued
-        the event may have had other parameters."""
-        self.marks_calls = False
-        """True in the result of ``for_calls``."""
         self.place = here()
         try:
             self._check()
@@ -197,60 +324,6 @@ class Queue(Generic[P]):
         else:
             declared[name] = self
             self._warn_without_key()
-
-    def encode(self, payload: Any) -> bytes:
-        """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
-        return self.check_size(self.codec.encode(self.name, payload))
-
-    def check_size(self, body: bytes) -> bytes:
-        """Returns an encoded payload, or raises WrongPayload if it exceeds ``max_bytes``."""
-        if len(body) > self.max_bytes:
-            raise WrongPayload(
-                f"the payload for queue {self.name!r} is {len(body)} bytes as JSON, its max_bytes is "
-                f"{self.max_bytes}; pass a reference to what is large"
-            )
-        return body
-
-    def decode(self, event: Message, clock: Callable[[], float]) -> P:
-        """Returns an event's payload, upgraded if it has an older version. Raises BadBody and NeedsNewerCode."""
-        if self.version == 1 or (version := max(1, h.number(event.headers, h.VERSION, 1))) >= self.version:
-            return self.codec.decode(event.body if self.adapt is None else self.adapt(event, clock))
-        assert self.upgrade is not None
-        data = parse(event.body)
-        try:
-            data = self.upgrade(data, version)
-        except Exception as error:
-            raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
-        return self.codec.convert(data)
-
-    def for_job(self, job: str, payload: Any, options: Mapping[str, Any]) -> "Queue[Any]":
-        """Returns an unregistered copy of this shared queue for one of its jobs, with that job's payload type and
-        ``options``, such as its retries and version. Raises DeclarationError."""
-        if not _NAME.fullmatch(job):
-            raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
-        own: Queue[Any] = copy.copy(self)
-        retries = {option: value for option, value in options.items() if option not in UNIQUENESS_OPTIONS}
-        vars(own).update(retries, job=job, shared=self, codec=Codec(payload))
-        own._check()
-        own._set_uniqueness(**{option: options[option] for option in UNIQUENESS_OPTIONS if option in options})
-        for key in own.keys:
-            key.check(payload)
-        own._warn_without_key()
-        return own
-
-    def _warn_without_key(self) -> None:
-        configuration = current().configuration
-        if self.codec.has_secrets and not configuration.encryption_keys() and not configuration.awaits_django():
-            import logging
-
-            text = "%s takes a secret, which cannot be stored without a key: %s, before this declaration"
-            logging.getLogger("postroom").warning(text, self.job or self.name, SET_A_KEY)
-
-    def for_calls(self) -> "Queue[Any]":
-        """Returns an unregistered copy whose events get the header ``CALL``."""
-        marking: Queue[Any] = copy.copy(self)
-        marking.marks_calls = True
-        return marking
 
     def check_named_by_job(self) -> None:
         """Raises DeclarationError if the job that is being declared gives only this queue's name, and the ``Queue``
@@ -277,61 +350,20 @@ class Queue(Generic[P]):
                 f"{name!r} cannot name a queue: use up to 100 letters, digits, '_', '.' and '-', "
                 "and do not end in '.dead' or '.stream'"
             )
-        for option in ("max_attempts", "max_crashes", "max_bytes", "version"):
-            value = getattr(self, option)
-            if isinstance(value, float) and value.is_integer():  # 1e6
-                value = int(value)
-                setattr(self, option, value)
-            expect(name, option, value, int, "a whole number", least=1)
-        expect(name, "backoff", self.backoff, int | float, "seconds, such as 5", least=0)
+        self.max_crashes = _whole_number(name, "max_crashes", self.max_crashes)
+        self.max_bytes = _whole_number(name, "max_bytes", self.max_bytes)
         if self.max_bytes > MAX_BODY_BYTES:
             raise DeclarationError(
                 f"queue {name!r}: max_bytes is {self.max_bytes}, and {MAX_BODY_BYTES} is the most that every broker "
                 "carries; pass a reference to what is large"
             )
-        if self.upgrade is not None and not callable(self.upgrade):
-            raise DeclarationError(
-                f"queue {name!r}: upgrade is {self.upgrade!r}; give a function of data and version"
-            )
-        if self.version > 1 and self.upgrade is None:
-            raise DeclarationError(
-                f"queue {name!r} is at version {self.version}: give upgrade=, which turns older events into it"
-            )
+        self._check_retries_and_version()
 
     def _keep_history(self, search_by: object, keep_details: object) -> None:
         """Validates and sets ``search_by`` and ``keep_details``. Raises DeclarationError."""
         if not isinstance(keep_details, bool):
             raise DeclarationError(f"queue {self.name!r}: keep_details is {keep_details!r}; give True or False")
         self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
-
-    def _set_uniqueness(
-        self,
-        unique_by: str | Callable[[Any], str | int] | None = None,
-        keep: Keep = "latest",
-        debounce: float | timedelta | None = None,
-        debounce_max: float | timedelta | None = None,
-    ) -> None:
-        """Validates and sets ``unique_by`` and the options that go with it. Raises DeclarationError."""
-        name = self.job or self.name
-        if keep not in ("latest", "first"):
-            raise DeclarationError(f'queue {name!r}: keep is {keep!r}; give "latest" or "first"')
-        quiet, longest = _seconds(name, "debounce", debounce), _seconds(name, "debounce_max", debounce_max)
-        if longest and not 0 < quiet <= longest:
-            raise DeclarationError(
-                f"queue {name!r}: debounce_max needs a debounce of at most {longest:g} s, "
-                f"such as debounce={longest / 10:g}"
-            )
-        if unique_by is None:
-            if quiet or keep != "latest":
-                option = "debounce" if quiet else "keep"
-                raise DeclarationError(f"queue {name!r}: {option} compares the jobs of a key; give unique_by= too")
-            return
-        if self.order is not None:
-            raise DeclarationError(
-                f"queue {name!r} has order_by, which runs every job of a key, one at a time: leave out unique_by"
-            )
-        self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
-        self.uniqueness = Uniqueness(keep, quiet, longest or DEBOUNCE_MAX_FACTOR * quiet)
 
     def _set_limits(
         self, limit: int | None, rate: str | None, limit_by: str | Callable[[Any], str | int] | None
@@ -357,26 +389,6 @@ class Queue(Generic[P]):
             raise DeclarationError(f"queue {self.name!r}: the keys of limit_by take turns already; leave out fair_by")
         self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.payload)
 
-    @property
-    def unique(self) -> bool:
-        """Whether the queue has ``unique_by``."""
-        return self.unique_by is not None
-
-    @property
-    def keys(self) -> "list[PayloadKey]":
-        """The keys that a publish reads from the payload."""
-        return [key for key in (self.order, self.counted_by, self.fair_by, self.unique_by) if key is not None]
-
-    @property
-    def has_keys(self) -> bool:
-        """Whether the queue's events have keys, by which a broker may shard them."""
-        return self.throttle is not None or self.order is not None or self.fair_by is not None or self.unique
-
-    @property
-    def payload(self) -> Any:
-        """The type of the payloads; ``Any`` where none was given."""
-        return self.codec.type
-
     def __repr__(self) -> str:
         return f"Queue({self.name!r}, {getattr(self.payload, '__name__', self.payload)})"
 
@@ -388,7 +400,7 @@ class HasQueue(Protocol):
     def queue(self) -> Queue[Any]: ...
 
 
-QueueLike = Queue[Any] | HasQueue | str
+QueueLike = Route[Any] | HasQueue | str
 """What names a queue in a call."""
 
 
@@ -423,9 +435,21 @@ def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
     return tuple(paths)
 
 
-def _seconds(queue: str, option: str, value: object) -> float:
+def _version_of(event: Message) -> int:
+    return max(1, h.number(event.headers, h.VERSION, 1))
+
+
+def _whole_number(queue: str, option: str, value: float) -> int:
+    """Returns an option's value as an integer from 1, also if it is written like 1e6. Raises DeclarationError."""
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    expect(queue, option, value, int, "a whole number", least=1)
+    return int(value)
+
+
+def _seconds(queue: str, option: str, value: float | timedelta | None) -> float:
     """Returns an option's seconds, or 0 for None. Raises DeclarationError."""
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    seconds = in_seconds(value)
     if seconds is None:
         return 0.0
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DELAY:
@@ -450,57 +474,3 @@ def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, 
             raise DeclarationError(f'queue {queue!r}: rate is {rate!r}; write "10/s", "100/m", "1000/h" or "5/d"')
         interval = UNIT_SECONDS[parts[2]] / int(parts[1])
     return Throttle(limit or 0, interval, by_key, unique)
-
-
-class PayloadKey:
-    """Extracts a key from payloads. ``by`` is the name of a field, or a function of the payload. ``option`` names the
-    queue's option in error messages."""
-
-    def __init__(self, queue: str, option: str, by: str | Callable[[Any], str | int], payload: Any) -> None:
-        self._queue = queue
-        self._option = option
-        self._by = by
-        self.check(payload)
-
-    def check(self, payload: Any) -> None:
-        """Raises DeclarationError if the key is neither a function nor a field name, or if the type ``payload`` is
-        known to lack that field."""
-        if not isinstance(self._by, str):
-            if not callable(self._by):
-                raise DeclarationError(
-                    f"queue {self._queue!r}: {self._option} is {self._by!r}; "
-                    "give a field's name, or a function of the payload"
-                )
-            return
-        # Without the names, a wrong field is noticed at a publish.
-        fields = field_names(payload) if isinstance(payload, type) else []
-        if fields and self._by not in fields:
-            raise DeclarationError(
-                f"queue {self._queue!r}: {self._option} is {self._by!r}, which is no field of its payload"
-                f"{did_you_mean(self._by, fields)}"
-            )
-
-    @property
-    def is_field(self) -> bool:
-        return isinstance(self._by, str)
-
-    @property
-    def name(self) -> str:
-        """The name of the field or function."""
-        return self._by if isinstance(self._by, str) else getattr(self._by, "__qualname__", type(self._by).__name__)
-
-    def key(self, payload: Any) -> str:
-        """Returns the key of a decoded payload, hashed if it is too long. Raises WrongPayload unless it is a string
-        or an integer. Exceptions of the key function pass through."""
-        if not isinstance(self._by, str):
-            value: object = self._by(payload)
-        elif isinstance(payload, dict):
-            value = payload.get(self._by)
-        else:
-            value = getattr(payload, self._by, None)
-        if isinstance(value, bool) or not isinstance(value, str | int):
-            raise WrongPayload(
-                f"the payload for queue {self._queue!r} has no key for {self._option}: {self.name} is {value!r}, "
-                "and a key is text or a whole number"
-            )
-        return bounded_key(str(value))

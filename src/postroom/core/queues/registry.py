@@ -1,36 +1,59 @@
 """Looks up the declared queues and their workers."""
 
-from typing import Any
+from typing import Any, Final
 
+from postroom.base.wire.message import Headers
 from postroom.core.runtime.runtime import current
 from postroom.errors import UnknownQueue, did_you_mean
 
-from .assign import Assignment
-from .queue import Queue, QueueLike
+from .assign import Assignment, Calls
+from .queue import Queue, QueueLike, Route
+
+DEFINITION: Final = "_postroom_definition"
+"""The attribute under which the function of a job or a flow has its definition."""
 
 
 def find_queue(name: QueueLike) -> Queue[Any]:
-    """Returns the queue of this name, or the queue that is given, or that of a job or a flow. For a job on a shared
-    queue, which may be named too, the result publishes calls of that job. If the name is unknown, the application's
-    workers are imported first, because they may declare it. Raises UnknownQueue, which names the closest match."""
-    if isinstance(name, Queue):
+    """Returns the queue of ``find_route``, which other jobs may share."""
+    return find_route(name).queue
+
+
+def find_route(name: QueueLike) -> Route[Any]:
+    """Returns the route of a job or a flow, of a queue, or of either by its name. If the name is unknown, the
+    application's workers are imported first, because they may declare it. Raises UnknownQueue, which names the
+    closest match."""
+    if isinstance(name, Route):
         return name
     if not isinstance(name, str):
-        if isinstance(its := getattr(name, "own_queue", None), Queue):
-            return its
+        route = getattr(getattr(name, DEFINITION, None), "route", None)
+        if isinstance(route, Route):
+            return route
         raise UnknownQueue(f"{name!r} is no queue: give a job, a Queue, or the name of one")
     registry = current().registry
     if name not in registry.queues:
         registry.import_workers()
-    known: Queue[Any] | None = registry.queues.get(name) or _of_shared_job(name)
+    known: Route[Any] | None = registry.queues.get(name) or _of_shared_job(name)
     if known is None:
         raise UnknownQueue(f"no queue {name!r} is declared{did_you_mean(name, list(registry.queues))}")
     return known
 
 
-def _of_shared_job(name: str) -> Queue[Any] | None:
-    found = [each.jobs[name].queue for each in assignments().values() if name in each.jobs]
+def find_route_of_event(queue: str, headers: Headers) -> Route[Any]:
+    """Returns the route by which an event with these headers has come into the queue. Raises UnknownQueue."""
+    assignment = find_assignment(queue)
+    return find_route(queue) if assignment is None else assignment.for_event(headers).route
+
+
+def _of_shared_job(name: str) -> Route[Any] | None:
+    assigned = current().registry.assignments.values()
+    found = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
     return found[0] if len(found) == 1 else None
+
+
+def find_calls(route: Route[Any]) -> Calls | None:
+    """Returns the definition of the job or the flow that has this route, or None for another worker's queue."""
+    assignment = current().registry.assignments.get(route.name)
+    return None if assignment is None else assignment.jobs.get(route.job, assignment).calls
 
 
 def find_assignment(queue: str) -> Assignment | None:

@@ -114,7 +114,7 @@ def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
         ],
         "until": repr(max(died or 0.0 for _, died, _ in group.died)),
         "count": group.count,
-        "one": whole_letter(letter, payloads),
+        "one": whole_letter(queue, letter, payloads),
         "text": text,
         "problem": problem,
     }

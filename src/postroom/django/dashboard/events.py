@@ -14,7 +14,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message
-from postroom.operate.events.dead import dead_letter_details
+from postroom.operate.events.dead import dead_letter_details, is_editable
 from postroom.operate.events.search import SearchHit
 from postroom.operate.events.words import state_of
 
@@ -66,13 +66,14 @@ def whole_payload(body: bytes) -> str:
     return text if more <= 0 else f"{text[:MAX_PAYLOAD_LENGTH]}\n… {more:,} more characters"
 
 
-def whole_letter(message: Message, payloads: bool) -> dict[str, Any]:
+def whole_letter(queue: str, message: Message, payloads: bool) -> dict[str, Any]:
     """Returns the template context of a dead letter. Only with the permission ``payloads`` does it have the payload,
-    the traceback and ``editable``: the payload for the form, or empty if it is too long or binary."""
+    the traceback and ``editable``: the payload for the form, or empty if it is too long, binary or part of a flow."""
     its: dict[str, Any] = {"letter": dead_letter_details(message)}
     if payloads:
         its["payload"] = whole_payload(message.body)
-        its["editable"] = _editable(message.body) if len(its["payload"]) <= MAX_PAYLOAD_LENGTH else ""
+        may_edit = len(its["payload"]) <= MAX_PAYLOAD_LENGTH and is_editable(queue, message)
+        its["editable"] = _editable(message.body) if may_edit else ""
         its["traceback"] = safe_lines(h.text(message.headers, h.TRACEBACK).rstrip())
     return its
 

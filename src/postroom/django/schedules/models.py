@@ -9,9 +9,10 @@ from django.db import models, router, transaction
 from postroom.base.schedules.schedule_doubts import Doubt, doubt
 from postroom.base.schedules.schedule_times import Schedule as Times
 from postroom.base.schedules.schedule_times import check_timezone, cron, schedule_of
+from postroom.base.wire.message import Content
 from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
-from postroom.extend import find_queue, queue_json_publish
+from postroom.extend import PublishOptions, content_of_stored, find_route, message_of, send
 
 from . import payload_checks
 from .fields import MomentField
@@ -96,12 +97,16 @@ class Schedule(models.Model):
         if problems:
             raise ValidationError(problems)
 
+    def content(self) -> Content:
+        """Returns the encoded payload. Raises UnknownQueue or WrongPayload."""
+        return content_of_stored(find_route(self.queue), self.payload, {})
+
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
-        queue = find_queue(self.queue)
-        body = queue.encode(self.payload)
-        if queue.name in payload_checks:
-            payload_checks[queue.name](queue.codec.decode(body))
+        route = find_route(self.queue)
+        content = self.content()
+        if route.name in payload_checks:
+            payload_checks[route.name](route.codec.decode(content.body))
 
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Saves the schedule, and recalculates ``next`` if it is new or resumed, or if its times have changed. Raises
@@ -128,4 +133,7 @@ class Schedule(models.Model):
 
     def publish(self) -> str:
         """Publishes an extra event now, and returns its id. Raises the exceptions of ``queue_json_publish``."""
-        return queue_json_publish(self.queue, self.payload)
+        route = find_route(self.queue)
+        message = message_of(route, self.content())
+        send(route, [message], PublishOptions())
+        return message.id

@@ -14,7 +14,7 @@ from django.db import DatabaseError, transaction
 
 from postroom.base.schedules.schedule_times import Tick
 from postroom.errors import OutboxError
-from postroom.extend import assign_queue, find_queue, queue_json_publish
+from postroom.extend import PublishOptions, assign_queue, find_route, message_of, send
 from postroom.extensions.schedules.publishing import FiguresOf, due_times, is_blocked, problem_of, read_figures
 
 from .models import Schedule
@@ -49,20 +49,20 @@ def publish_events(_: Tick) -> None:
 def _is_blocked(schedule: Schedule, now: datetime, figures_of: FiguresOf) -> bool:
     if not schedule.enabled or schedule.latest is None:
         return False
-    return is_blocked(find_queue(schedule.queue), schedule.missed, schedule.latest.astimezone(UTC), now, figures_of)
+    return is_blocked(find_route(schedule.queue), schedule.missed, schedule.latest.astimezone(UTC), now, figures_of)
 
 
 def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
     """Publishes a schedule's events that are due, and with a delay those due within ``AHEAD``, unless the queue
     takes no delayed events. A disabled schedule only advances. Returns the fields to update in its row."""
     times = schedule.times()
-    queue = find_queue(schedule.queue)
-    until = now + AHEAD if queue.order is None and not queue.unique else now
+    route = find_route(schedule.queue)
+    until = now + AHEAD if route.queue.order is None and not route.unique else now
     due, following = due_times(times, schedule.next.astimezone(UTC), now, until)
     changes: dict[str, object] = {"next": following, "problem": ""}
     if schedule.enabled and due:
         for time in due:
-            id = schedule.event_id(time)
-            queue_json_publish(queue, schedule.payload, at=time if time > now else None, event_id=id)
+            options = PublishOptions(at=time if time > now else None, event_id=schedule.event_id(time))
+            send(route, [message_of(route, schedule.content(), options)], options)
         changes["latest"] = due[-1]
     return changes

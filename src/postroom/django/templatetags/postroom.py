@@ -11,7 +11,7 @@ from postroom.django import scripts
 from postroom.django.event_progress import address, shown
 from postroom.django.live import audiences, page_options, user_of
 from postroom.errors import PostroomError
-from postroom.extend import Queue, find_queue
+from postroom.extend import Queue, find_route
 from postroom.extensions.event_status import EventStatus
 
 register = template.Library()
@@ -38,7 +38,7 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     request = _request(context, "event_progress")
     if not event_id:
         return SafeString("")
-    declared = find_queue(queue)
+    declared = find_route(queue)
     event_id = id_for_job(declared.job, event_id)
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',

@@ -9,8 +9,8 @@ from msgspec import Struct
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.errors import DeclarationError
 from postroom.extend import Queue
-
-from .arguments import FlowArguments
+from postroom.extensions.jobs.arguments import FlowArguments
+from postroom.extensions.jobs.definition import JobDefinition
 
 MAX_NAME_LENGTH: Final = 200
 
@@ -22,15 +22,22 @@ class Definition(Struct, frozen=True):
     """A declared flow. ``steps`` is the queue of its parallel steps. The fields up to ``timeout`` are options of
     ``@flow``."""
 
-    queue: Queue[Any]
+    job: JobDefinition
     steps: Queue[Any]
     rules: Mapping[type[Exception], RetryRule]
     using: str | None
     keep_results: float
     timeout: float | None
     is_async: bool
-    function: Callable[..., Any]
     arguments: FlowArguments
+
+    @property
+    def queue(self) -> Queue[Any]:
+        return self.job.route.queue
+
+    @property
+    def function(self) -> Callable[..., Any]:
+        return self.job.function
 
 
 class StepOptions(Struct, frozen=True):

@@ -22,7 +22,7 @@ from postroom.base.wire.step_key import StepKey, reported_name
 from postroom.base.wire.steps import StepFailure
 from postroom.base.wire.values import ANY, ValueType
 from postroom.errors import DeclarationError, PostroomError, StepFailed
-from postroom.extend import Attempt, current, new_message
+from postroom.extend import Attempt, PublishOptions, current
 from postroom.extensions.output.writer import Part
 from postroom.extensions.results.outcomes import declared_result_type
 from postroom.extensions.results.results import Row
@@ -572,11 +572,13 @@ class Execution:
         return self._patches[patch]
 
     def restart(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
-        queue, arguments, event = self.definition.queue, self.definition.arguments, self.journal.record.event
+        job = self.definition.job
+        event = self.journal.record.event
         assert event is not None
-        payload = arguments.of_restart(args, kwargs)
-        fresh = new_message(queue.for_calls() if arguments.by_name else queue, payload, event.id)
-        headers = {name: value for name, value in event.headers.items() if name not in (h.VERSION, h.CALL)}
+        content = job.content_of_payload(self.definition.arguments.payload_of_restart(args, kwargs))
+        fresh = job.message(content, PublishOptions(event_id=event.id))
+        replaced = h.VERSION, h.CALL, h.CALL_DETAILS
+        headers = {name: value for name, value in event.headers.items() if name not in replaced}
         headers |= fresh.headers
         self.journal.restart(Message(event.id, fresh.body, headers, event.published), self._taken)
 

@@ -20,7 +20,7 @@ from postroom.base.wire.step_key import reported_name, step_key_in
 from postroom.base.wire.steps import StepFailure, StepReport
 from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, DeclarationError
-from postroom.extend import Attempt, Queue, broker, current, current_attempt
+from postroom.extend import Attempt, Route, broker, current, current_attempt
 from postroom.extensions.jobs.arguments import Arguments
 from postroom.extensions.results.states import StepState
 
@@ -47,11 +47,11 @@ class Finished(Struct, frozen=True):
 
 
 class StepWorker(Struct):
-    """One attempt of a step. ``queue`` has its default attempts and the limit on its result. ``path`` names its
+    """One attempt of a step. ``route`` has its default attempts and the limit on its result. ``path`` names its
     function, and ``max_attempts`` is that of ``Run.options``."""
 
     attempt: Attempt
-    queue: Queue[Any]
+    route: Route[Any]
     rules: Mapping[type[Exception], RetryRule]
     path: str
     once: bool
@@ -102,7 +102,9 @@ class StepWorker(Struct):
         self.attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
 
     def _store(self, function: Callable[..., Any], value: Any) -> Encoded:
-        return lost_result.store(self.path.rpartition(":")[2], result_type(function), value, self.queue.max_bytes)
+        return lost_result.store(
+            self.path.rpartition(":")[2], result_type(function), value, self.route.queue.max_bytes
+        )
 
     def _in_transaction(self, function: Callable[..., Any], act: Callable[[], Any]) -> Encoded:
         key = step_key_in(self.event)
@@ -113,7 +115,7 @@ class StepWorker(Struct):
         return self.event.id if key.seed else f"{key.step} {key.item}"
 
     def _failed(self, error: BaseException) -> Finished | Failure:
-        if not is_last(error, self.rules, self.attempt.events[0].attempt, self.queue.max_attempts, self.max_attempts):
+        if not is_last(error, self.rules, self.attempt.events[0].attempt, self.route.max_attempts, self.max_attempts):
             self.attempt.max_attempts = self.max_attempts
             raise error
         if self.once and (result := result_despite_failure(self.using, step_key_in(self.event), self._unique())):
@@ -176,7 +178,7 @@ def _for_job(function: Callable[..., Any]) -> StepWorker:
     call = msgspec.json.decode(h.text(headers, h.STEP_OPTIONS), type=JobCall)
     once = job.options.once or call.once
     using = job.options.using if job.options.once else call.using
-    return StepWorker(attempt, job.queue, job.retry_rules, location_of(function), once, using, call.max_attempts)
+    return StepWorker(attempt, job.route, job.retry_rules, location_of(function), once, using, call.max_attempts)
 
 
 def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:

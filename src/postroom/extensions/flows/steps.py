@@ -16,13 +16,23 @@ from msgspec import UNSET, Struct, structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
-from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.message import Content, Headers, Message
 from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.step_key import StepKey, item_id
 from postroom.base.wire.values import ANY, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
-from postroom.extend import Attempt, Queue, SweepAction, broker, find_assignment, new_message, send_messages
-from postroom.extensions.jobs.function import DeclaredFunction, declaration_of
+from postroom.extend import (
+    Attempt,
+    PublishOptions,
+    Queue,
+    SweepAction,
+    broker,
+    find_assignment,
+    nearest_priority,
+    new_message,
+    send_messages,
+)
+from postroom.extensions.jobs.definition import JobDefinition, definition_of
 from postroom.extensions.results.retrying import retry_while_unavailable
 
 from .definition import Definition, StepOptions
@@ -44,6 +54,8 @@ from .step_call import StepCall
 from .timeline import MAX_PARTS
 
 MAX_ITEMS: Final = 100_000
+_NO_ID: Final = "unpublished"
+"""The id of an item's event until ``publish`` gives it one."""
 
 Outgoing = tuple[str, Message]
 """The event of an item, after the name of its queue."""
@@ -64,7 +76,7 @@ class Items(Struct):
     payloads: list[Any]
     decoders: Sequence[Callable[[bytes, str], Any]]
     options: StepOptions
-    jobs: dict[int, DeclaredFunction] = {}
+    jobs: dict[int, JobDefinition] = {}
     using: str | None = None
 
     def __post_init__(self) -> None:
@@ -80,7 +92,7 @@ class Items(Struct):
     @property
     def queue_names(self) -> set[str]:
         """The queues in which the items may run. Before a deploy, a job may have had no options."""
-        return {self.queue.name, *(job.queue.name for job in self.jobs.values())}
+        return {self.queue.name, *(job.route.name for job in self.jobs.values())}
 
     @property
     def has_transactions(self) -> bool:
@@ -99,7 +111,7 @@ class Items(Struct):
 
     def source(self, call: StepCall, seed: str) -> Source:
         """Returns the description of the step for its checkpoint."""
-        children = {item: job.queue.name for item, job in self.jobs.items() if job.is_flow}
+        children = {item: job.route.name for item, job in self.jobs.items() if job.is_flow}
         if self.identity == "all":
             names = [payload.function.rpartition(":")[2] for payload in self.payloads[:MAX_PARTS]]
             return call.source(seed, "", names, children)
@@ -114,22 +126,31 @@ class Items(Struct):
         """Returns the items' events, which inherit the flow's headers, priority and tenant. Raises WrongPayload."""
         own_headers = attempt.messages[0].headers
         functions = {location_of(function): function for function in self.functions}
+        inherited = attempt.events[0].headers
+        priority = h.priority(own_headers)
         events = []
         for item, payload in enumerate(self.payloads, 1):
-            headers = attempt.events[0].headers
-            if (job := self.jobs.get(item)) is None:
-                queue, payload = self.queue, self._portable(payload, functions)
-            else:
-                if not job.is_flow:
-                    headers = headers | self._job_headers(payload.once)
-                queue, payload = job.queue, job.payload_of(tuple(payload.args), payload.kwargs)
-            message = new_message(queue, payload, "unpublished", priority=h.priority(own_headers), headers=headers)
-            if job is not None and not job.is_flow:
-                message.body = queue.check_size(with_shapes(job.function, payload, message.body))
-            if job is None and h.FAIR_KEY in own_headers:
+            job = self.jobs.get(item)
+            if job is not None:
+                events.append((job.route.name, self._message_for_job(job, payload, inherited, priority)))
+                continue
+            portable = self._portable(payload, functions)
+            message = new_message(self.queue, portable, _NO_ID, priority=priority, headers=inherited)
+            if h.FAIR_KEY in own_headers:
                 message.headers[h.FAIR_KEY] = own_headers[h.FAIR_KEY]
-            events.append((queue.name, message))
+            events.append((self.queue.name, message))
         return events
+
+    def _message_for_job(self, job: JobDefinition, call: Call, inherited: Headers, priority: int) -> Message:
+        args = tuple(call.args)
+        content = job.content(args, call.kwargs)
+        body = content.body
+        headers = inherited | content.headers
+        if not job.is_flow:
+            body = job.route.check_size(with_shapes(job.function, job.arguments.payload(args, call.kwargs), body))
+            headers |= self._job_headers(call.once)
+        options = PublishOptions(event_id=_NO_ID, priority=nearest_priority(job.route, priority))
+        return job.message(Content(body, headers), options)
 
     def _job_headers(self, once: bool) -> Headers:
         call = JobCall(once, self.using if once else None, self.options.max_attempts)
@@ -213,9 +234,9 @@ def of_calls(
     return _of_calls(definition, "all", "all", arguments, calls, once, options)
 
 
-def job_in(function: object) -> DeclaredFunction | None:
-    """Returns the declaration of a step's function if that is a job or a flow, or a ``partial`` of one."""
-    return declaration_of(function.func if isinstance(function, partial) else function)
+def job_in(function: object) -> JobDefinition | None:
+    """Returns the definition of a step's function if that is a job or a flow, or a ``partial`` of one."""
+    return definition_of(function.func if isinstance(function, partial) else function)
 
 
 def _check(definition: Definition, function: Callable[..., Any], once: bool, options: StepOptions) -> None:
@@ -240,9 +261,9 @@ def _of_calls(
     options: StepOptions,
 ) -> Items:
     paths: dict[Callable[..., Any], str] = {}
-    own_queues: dict[Callable[..., Any], DeclaredFunction] = {}
+    own_queues: dict[Callable[..., Any], JobDefinition] = {}
     for function in {call.func for call in calls}:
-        job = declaration_of(function)
+        job = definition_of(function)
         if job is not None and job.has_own_queue:
             paths[function], own_queues[function] = location_of(function), job
         elif path := reference(function):

@@ -88,11 +88,11 @@ def _replays(
         return
     part_in_flow.set(lambda: None)
     for lookahead in lookaheads(definition, attempt, journal):
-        yield lookahead, definition.queue.decode(journal.event, attempt.clock)
+        yield lookahead, definition.job.decode(journal.event, attempt.clock)
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
     part_in_flow.set(execution.output_part)
-    yield execution, definition.queue.decode(journal.event, attempt.clock)
+    yield execution, definition.job.decode(journal.event, attempt.clock)
 
 
 def _refuse_unfinished(definition: Definition, returned: Any) -> Any:

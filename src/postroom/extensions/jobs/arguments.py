@@ -1,27 +1,30 @@
-"""Turns the calls of a job or a flow into payloads, which have the arguments by their names, and back."""
+"""Turns the calls of a job or a flow into payloads, and back.
+
+A payload is a JSON object of the arguments by their names. That of a flow with one parameter after ``run`` is the
+argument itself. Each form of a flow also reads the other, so a deploy can give it a second parameter."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property, lru_cache
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final, NotRequired, get_args
+from typing import Any, Final, NotRequired, get_args
 
 import msgspec
 
 from postroom.base.signals import Bury, NeedsNewerCode
 from postroom.base.system.annotations import type_hint
+from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import arguments_type, decoded_by_pydantic
 from postroom.base.wire.decodable import trouble
 from postroom.base.wire.message import Headers, Message
 from postroom.errors import DeclarationError, WrongPayload
-from postroom.extend import Queue
+from postroom.extend import PublishOptions
 
-from .call_details import details_in, with_details
-from .enqueuer import hint_for_call
+from .call_details import details_in
 
-if TYPE_CHECKING:
-    from .function import DeclaredFunction  # --help does without
+Call = tuple[tuple[Any, ...], Mapping[str, Any]]
+"""Positional arguments and keywords."""
 
 UNKNOWN_ARGUMENT_TIMEOUT: Final = 600.0
 """Seconds after its publish for which a call with an unknown argument waits for newer code."""
@@ -108,51 +111,68 @@ def check_known(name: str, parameters: frozenset[str], event: Message, clock: Ca
 
 
 class Arguments:
-    """Implements ``enqueuer.Payloads`` for a ``job``, or for a flow with several parameters."""
+    """The parameters of a job. ``kind`` is the word for it in errors."""
 
-    def __init__(self, name: str, signature: inspect.Signature, job: "DeclaredFunction | None" = None) -> None:
+    kind = "job"
+
+    def __init__(self, name: str, signature: inspect.Signature) -> None:
         self._name = name
-        self._what = f"flow {name!r}" if job is None else f"job {name!r}"
-        self._job = job
+        self._what = f"{self.kind} {name!r}"
         self._signature = signature
         self._positional: list[str] = []
-        defaults = {}
+        self.defaults: dict[str, Any] = {}
         for parameter in signature.parameters.values():
             if parameter.kind is not parameter.KEYWORD_ONLY:
                 self._positional.append(parameter.name)
             if parameter.default is not parameter.empty:
-                defaults[parameter.name] = parameter.default
-        self._markers = [name for name, default in defaults.items() if is_marker(default)]
-        self._names = frozenset(signature.parameters)
-        self._required = self._names.difference(defaults).union(self._markers)
-        self._declared_defaults = defaults
-        self._defaults: dict[str, Any] = {}
-        self._is_periodic = False
-        self.by_name = bool(self._names)
+                self.defaults[parameter.name] = parameter.default
+        self._markers = [name for name, default in self.defaults.items() if is_marker(default)]
+        self.names = frozenset(signature.parameters)
+        self._required = self.names.difference(self.defaults).union(self._markers)
+        self.by_name = bool(self.names)
+        """Whether a payload has arguments by their names."""
 
-    def serve(self, queue: Queue[Any], is_periodic: bool = False) -> None:
-        """Makes these the arguments of the queue's events. If the queue has keys, a payload also gets the arguments
-        that its call has left out, because one of them may be the key."""
-        queue.adapt = self.adapt
-        self._is_periodic = is_periodic
-        if queue.has_keys:
-            self._defaults = self._declared_defaults
+    def payload(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the payload of a call. Raises WrongPayload."""
+        # ``Signature.bind`` would take as long as the rest of a bulk enqueue, so it only explains a mistake.
+        payload = dict(zip(self._positional, args, strict=False), **kwargs)
+        if len(payload) != len(args) + len(kwargs) or not self._required <= payload.keys() <= self.names:
+            self._refuse_call(args, kwargs)
+        if not are_plain(payload):
+            self._refuse_markers(payload.items())
+        return payload
 
-    def adapt(self, event: Message, clock: Callable[[], float]) -> bytes:
-        """Implements ``Queue.adapt``."""
-        if h.CALL not in event.headers:
-            is_tick = self._is_periodic and list(fields_in(event.body) or ()) == ["due"]
-            return b"{}" if is_tick else event.body
-        try:
-            self._validate_names(event.body)
-        except (msgspec.DecodeError, ValueError, RecursionError):
-            check_known(self._name, self._names, event, clock)
+    def call_in(self, item: Any) -> Call:
+        """Returns the call for one item of ``enqueue_many``. Raises WrongPayload."""
+        if isinstance(item, tuple):
+            return item, {}
+        if type(item) is dict and item.keys() <= self.names:
+            return (), item
+        if isinstance(item, Mapping) and all(isinstance(name, str) for name in item):
+            return (), item
+        example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
+        raise WrongPayload(
+            f"each call for {self._name}.enqueue_many is a dict or a tuple of arguments, as in [{{{example}}}], "
+            f"and this is of type {type(item).__name__}"
+        )
+
+    def named(self, payload: Any) -> Mapping[str, Any]:
+        """Returns the arguments in a payload by their names."""
+        return payload if self.names else {}  # The payload of a schedule is a Tick.
+
+    def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
+        """Returns the body to decode for an event. Raises NeedsNewerCode."""
+        if h.CALL in event.headers:
+            try:
+                self._validate_names(event.body)
+            except (msgspec.DecodeError, ValueError, RecursionError):
+                check_known(self._name, self.names, event, clock)
         return event.body
 
     @cached_property
     def _validate_names(self) -> Callable[[bytes], object]:
         """A decoder that refuses a body with an unknown argument. It is much faster than ``check_known``."""
-        fields = [(name, msgspec.Raw, None) for name in self._names]
+        fields = [(name, msgspec.Raw, None) for name in self.names]
         names = msgspec.defstruct("Names", fields, forbid_unknown_fields=True, gc=False)
         return msgspec.json.Decoder(names).decode
 
@@ -161,53 +181,23 @@ class Arguments:
         for name in self._markers:  # Release 0.3 or another program may have published the call.
             if name not in payload:
                 raise Bury(f"it lacks the argument {name!r}, whose default is a marker. {OPEN_IT_YOURSELF}")
-        return payload if self._names else {}  # The payload of a schedule is a Tick.
+        return self.named(payload)
 
     def as_called(self, payload: Any, headers: Headers) -> tuple[list[Any], Mapping[str, Any]]:
         """Returns the positional arguments and the keywords for a job's function. Raises as ``keywords`` does."""
         keywords = self.keywords(payload)
         if h.CALL_DETAILS not in headers:
             return [], keywords
-        details = details_in(headers)
-        details.unset_fields(keywords)
         remaining = dict(keywords)
-        names = takewhile(keywords.__contains__, self._positional[: details.positional])
+        names = takewhile(keywords.__contains__, self._positional[: details_in(headers).positional])
         return [remaining.pop(name) for name in names], remaining
-
-    def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        # ``Signature.bind`` would take as long as the rest of a bulk enqueue, so it only explains a mistake.
-        payload = dict(zip(self._positional, args, strict=False), **kwargs)
-        if len(payload) != len(args) + len(kwargs) or not self._required <= payload.keys() <= self._names:
-            self._refuse_call(args, kwargs)
-        are_plain = _PLAIN.issuperset(map(type, payload.values()))
-        if not are_plain:
-            self._refuse_markers(payload.items())
-        if self._defaults:
-            payload = {**self._defaults, **payload}
-        if self._job is None:
-            return payload
-        positional = len(args) if self._job.needs_positions else 0
-        return payload if are_plain and not positional else with_details(payload, positional)
-
-    def of_item(self, item: Any) -> dict[str, Any]:
-        if type(item) is dict and self._required <= item.keys() <= self._names and not self._defaults:
-            return item if _PLAIN.issuperset(map(type, item.values())) else self.of_call((), item)
-        if isinstance(item, tuple):
-            return self.of_call(item, {})
-        if isinstance(item, Mapping) and all(isinstance(name, str) for name in item):
-            return self.of_call((), item)
-        example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
-        raise WrongPayload(
-            f"each call for {self._name}.enqueue_many is a dict or a tuple of arguments, as in [{{{example}}}], "
-            f"and this is of type {type(item).__name__}"
-        )
 
     def _refuse_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
         try:
             call = self._signature.bind(*args, **kwargs)
         except TypeError as error:
             names = ", ".join(self._signature.parameters)
-            hint = hint_for_call([name for name in kwargs if name not in self._names])
+            hint = _hint_for_call([name for name in kwargs if name not in self.names])
             raise WrongPayload(f"{self._what} takes ({names}): {error}{hint}") from None
         call.apply_defaults()
         self._refuse_markers(call.arguments.items())
@@ -219,6 +209,117 @@ class Arguments:
                     f"{self._what} would get {type(value).__name__}(…) itself as its argument {name!r}. "
                     f"{OPEN_IT_YOURSELF}"
                 )
+
+
+class NamedArguments(Arguments):
+    """The parameters of a flow that has several."""
+
+    kind = "flow"
+
+    def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
+        first = next(iter(self._signature.parameters))
+        if h.CALL in event.headers or first in (fields_in(event.body) or ()):
+            return super().adapted_body(event, clock)
+        if event.body == b"null" and first not in self._required:
+            return b"{}"
+        return msgspec.json.encode({first: msgspec.Raw(event.body)})
+
+    def payload_of_restart(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        return self.payload(args, kwargs)
+
+    def bind(self, payload: Any) -> Call:
+        """Returns the arguments that follow ``run``."""
+        return (), self.keywords(payload)
+
+
+class SingleArgument:
+    """The parameter of a flow that has one, or none. Its methods correspond to those of ``NamedArguments``."""
+
+    by_name = False
+
+    def __init__(self, name: str, signature: inspect.Signature) -> None:
+        self._name = name
+        self._signature = signature
+        self._parameter = next(iter(signature.parameters), None)
+        self.defaults: dict[str, Any] = {}  # ``payload`` applies the default.
+
+    def payload(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        try:
+            call = self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            takes = "no payload" if self._parameter is None else f"one payload ({self._parameter})"
+            hint = _hint_for_call([name for name in kwargs if name != self._parameter])
+            raise WrongPayload(f"flow {self._name!r} takes {takes}: {error}{hint}") from None
+        call.apply_defaults()
+        return next(iter(call.arguments.values()), None)
+
+    def call_in(self, item: Any) -> Call | None:
+        """Returns the call if an item of ``enqueue_many`` is written as for a job."""
+        if type(item) is tuple and len(item) == len(self._signature.parameters):
+            return item, {}
+        if type(item) is dict and item.keys() == self._signature.parameters.keys():
+            return (), item
+        return None
+
+    def named(self, payload: Any) -> Mapping[str, Any]:
+        return {} if self._parameter is None else {self._parameter: payload}
+
+    def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
+        if h.CALL not in event.headers:
+            return event.body
+        check_known(self._name, frozenset(self._signature.parameters), event, clock)
+        return bytes((fields_in(event.body) or {}).get(self._parameter or "", b"null"))
+
+    def payload_of_restart(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Returns the payload for ``Run.restart``, which also accepts none, or one named ``payload``."""
+        if len(args) + len(kwargs) <= 1 and kwargs.keys() <= {"payload"}:
+            return args[0] if args else kwargs.get("payload")
+        return self.payload(args, kwargs)
+
+    def bind(self, payload: Any) -> Call:
+        """Returns the arguments that follow ``run``."""
+        if self._parameter is None:
+            return (), {}
+        if self._signature.parameters[self._parameter].kind is inspect.Parameter.KEYWORD_ONLY:
+            return (), {self._parameter: payload}
+        return (payload,), {}
+
+    def translate(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the options of ``Queue`` with the parameter's name replaced, which the payload does not have."""
+        translated = dict(options)
+        if self._parameter is None:
+            return translated
+        for option in ("limit_by", "fair_by"):
+            if options.get(option) == self._parameter:
+                translated[option] = _whole_payload
+        paths = options.get("search_by")
+        if isinstance(paths, str | list | tuple):
+            translated["search_by"] = [self._path(path) for path in ([paths] if isinstance(paths, str) else paths)]
+        return translated
+
+    def _path(self, path: Any) -> Any:
+        if not isinstance(path, str):
+            return path  # ``Queue`` refuses it.
+        return "." if path == self._parameter else path.removeprefix(f"{self._parameter}.")
+
+
+def _whole_payload(payload: Any) -> Any:
+    return payload
+
+
+FlowArguments = NamedArguments | SingleArgument
+
+
+def are_plain(arguments: Mapping[str, Any]) -> bool:
+    """Returns whether all arguments have JSON's own types."""
+    return _PLAIN.issuperset(map(type, arguments.values()))
+
+
+def _hint_for_call(unknown: Collection[str]) -> str:
+    """Returns advice to append to the error for a call of ``enqueue`` with the ``unknown`` keywords, such as to pass
+    them to ``with_options``. It may be empty."""
+    are_options = any(name in PublishOptions.__struct_fields__ for name in unknown)
+    return ("; give options for enqueueing to with_options" if are_options else "") + argument_hint(unknown)
 
 
 def is_marker(value: object) -> bool:

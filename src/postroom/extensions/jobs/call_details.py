@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import is_pydantic
-from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, PayloadWithHeaders
+from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers
 
 MAX_MODEL_DEPTH: Final = 5
 
@@ -29,18 +29,18 @@ class CallDetails(Struct, frozen=True, omit_defaults=True):
 _decode: Final = msgspec.json.Decoder(CallDetails).decode
 
 
-def with_details(arguments: dict[str, Any], positional: int) -> dict[str, Any]:
-    """Returns the payload for these arguments, with the header if the call needs one."""
+def details_header(arguments: Mapping[str, Any], positional: int) -> Headers:
+    """Returns the header for these arguments, or none if the call needs none."""
     unset = {}
     for path, model in _models_in(arguments.items()):
         if names := sorted(type(model).model_fields.keys() - model.model_fields_set):
             unset[path] = names
     if not positional and not unset:
-        return arguments
+        return {}
     header = msgspec.json.encode(CallDetails(positional, unset))
     if len(header) > MAX_HEADER_TEXT_BYTES:  # Hundreds of fields are unset. They arrive as set.
         header = msgspec.json.encode(CallDetails(positional))
-    return PayloadWithHeaders(arguments, {h.CALL_DETAILS: header.decode()})
+    return {h.CALL_DETAILS: header.decode()}
 
 
 def details_in(headers: Headers) -> CallDetails:

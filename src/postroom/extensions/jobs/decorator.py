@@ -6,6 +6,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 
+from msgspec import structs
+
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule
 from postroom.base.system.annotations import name_after
@@ -13,13 +15,14 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
-from postroom.extend import Queue, QueueOptions, assign_queue, refuse_declaration, running
+from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, refuse_declaration, register, running
 
 from .arguments import Arguments, payload_type
-from .enqueuer import Enqueuer, PublishOptions, check_names
+from .definition import JobDefinition
+from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names
 from .function import DeclaredFunction
-from .observer import Observed, Observer
-from .shared_queue import add_job
+from .observer import Observed
+from .shared_queue import add_job, assignment_on_shared
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -30,7 +33,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     """The options of ``Queue``, and those of ``assign_queue`` that apply to a function."""
 
     queue: Queue[Any] | str | None
-    timeout: float | None
+    timeout: float | timedelta | None
     concurrency: int | None
     processes: int | None
     dedicated: bool
@@ -40,9 +43,9 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     recycle_memory: int | None
     once: bool
     using: str | None
-    keep_results: float | None
-    burst: tuple[float, float]
-    steady: tuple[float, float]
+    keep_results: float | timedelta | None
+    burst: tuple[float | timedelta, float | timedelta]
+    steady: tuple[float | timedelta, float | timedelta]
     every: str | float | timedelta | Schedule | None
     missed: Missed
     retry_rules: Mapping[type[Exception], RetryRule] | None
@@ -65,7 +68,7 @@ class Job(Observed[R_co], Protocol[P, R_co]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     def enqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
     async def aenqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
-    def with_options(self, **options: Unpack[PublishOptions]) -> Enqueuer[P]: ...
+    def with_options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[P]: ...
 
 
 class _Decorator(Protocol):
@@ -111,33 +114,41 @@ def job(name: Any = None, **options: Any) -> Any:
 
 def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
     try:
-        signature = _signature(name, options, function)
-        name = function.__name__ if name is None else name
-        is_periodic = options.get("every") is not None
-        takes_ticks = is_periodic and not signature.parameters
-        payload = Any if takes_ticks else payload_type(f"job {function.__qualname__}", function, signature)
-        declared = DeclaredFunction(function, has_own_queue=bool(options))
-        arguments = Arguments(name, signature, declared)
-        worker = _worker(declared, arguments, is_once=bool(options.get("once")))
-        own_options = {option: value for option, value in options.items() if option != "queue"}
-        if (shared := options.get("queue")) is None:
-            queue = _own_queue(name, payload, worker, own_options)
-        else:
-            queue = add_job(shared, name, payload, worker, own_options)
+        add_methods(_define(name, options, function))
     except DeclarationError as error:
         refuse_declaration(error)
-        return function
-    arguments.serve(queue, is_periodic)
-    declared.attach(queue, arguments)
-    Observer(queue, function).attach()
     return function
 
 
-def _own_queue(name: str, payload: Any, worker: Callable[[Any], Any], options: dict[str, Any]) -> Queue[Any]:
+def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefinition:
+    """Registers a job, and returns its definition. Raises DeclarationError."""
+    signature = _signature(name, options, function)
+    name = function.__name__ if name is None else name
+    is_periodic = options.get("every") is not None
+    takes_ticks = is_periodic and not signature.parameters
+    payload = Any if takes_ticks else payload_type(f"job {function.__qualname__}", function, signature)
+    declared = DeclaredFunction(function)
+    arguments = Arguments(name, signature)
+    worker = _worker(declared, arguments, is_once=bool(options.get("once")))
+    shared = options.get("queue")
+    own_options = {option: value for option, value in options.items() if option != "queue"}
+    if shared is None:
+        assignment = _assignment_on_own_queue(name, payload, worker, own_options)
+    else:
+        assignment = assignment_on_shared(shared, name, payload, worker, own_options)
+    definition = JobDefinition(declared, arguments, assignment.route, bool(options), is_periodic)
+    assignment = structs.replace(assignment, calls=definition)
+    if shared is None:
+        register(assignment)
+    else:
+        add_job(assignment)
+    return definition
+
+
+def _assignment_on_own_queue(name: str, payload: Any, worker: Any, options: dict[str, Any]) -> Assignment:
     of_queue = {option: value for option, value in options.items() if option in QueueOptions.__optional_keys__}
-    queue: Queue[Any] = Queue(name, payload, **of_queue)
-    assign_queue(queue, **{option: value for option, value in options.items() if option not in of_queue})(worker)
-    return queue
+    of_worker = {option: value for option, value in options.items() if option not in of_queue}
+    return AssignQueue(Queue(name, payload, **of_queue), **of_worker).assignment_for(worker)
 
 
 def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspect.Signature:

@@ -10,47 +10,24 @@ from types import FrameType
 from typing import Any, Final
 
 from postroom.base.system.annotations import signature
-from postroom.extend import Queue, await_on_loop, queues_by_code
-
-from .enqueuer import Enqueuer, Payloads
+from postroom.extend import await_on_loop
 
 MAX_DECORATORS: Final = 100
-
-_ATTRIBUTE: Final = "_postroom_declared"
 
 
 class DeclaredFunction:
     """Calls a job or a flow as a direct call would, with the decorators that stand above ``@job`` or ``@flow``.
 
-    Those are applied after the declaration, so each call looks the function up by its name. ``has_own_queue`` says
-    whether a flow that calls the function must publish the call, because it has options or is a flow itself.
+    Those are applied after the declaration, so each call looks the function up by its name.
     """
 
-    queue: Queue[Any]
-    _payloads: Payloads
-
-    def __init__(self, function: Callable[..., Any], has_own_queue: bool, is_flow: bool = False) -> None:
+    def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
-        self.has_own_queue = has_own_queue
-        self.is_flow = is_flow
         self._defined = inspect.unwrap(function)
         scope, _, path = function.__qualname__.rpartition(".<locals>.")
         self._name, *self._attributes = path.split(".")
         self._globals: Mapping[str, Any] = getattr(self._defined, "__globals__", {})
         self._frame = _frame_of(scope) if scope else None
-
-    def attach(self, queue: Queue[Any], payloads: Payloads) -> None:
-        """Gives the function the methods that enqueue it."""
-        self.queue = queue.for_calls() if payloads.by_name else queue
-        self._payloads = payloads
-        vars(self.function)[_ATTRIBUTE] = self
-        Enqueuer(queue, payloads, {}).attach(self.function)
-        if (code := getattr(self._defined, "__code__", None)) is not None:
-            queues_by_code[code] = queue.name
-
-    def payload_of(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        """Returns the payload that ``enqueue`` would publish. Raises WrongPayload."""
-        return self._payloads.of_call(args, kwargs)
 
     def outermost(self) -> Callable[..., Any]:
         """Returns what the function's name refers to if that wraps the function, and otherwise the function."""
@@ -93,15 +70,6 @@ class DeclaredFunction:
             return await function(*args, **kwargs)
         result = await _in_thread(partial(function, *args, **kwargs))
         return await result if isinstance(result, Awaitable) else result
-
-
-def declaration_of(function: object) -> DeclaredFunction | None:
-    """Returns the declaration of a job or a flow. Returns None for anything else, also for a wrapper with another
-    name to which ``functools.wraps`` has copied the job's attributes."""
-    declared = getattr(function, _ATTRIBUTE, None)
-    if isinstance(declared, DeclaredFunction) and (function is declared.function or function is declared.outermost()):
-        return declared
-    return None
 
 
 def _takes_positions(wrapper: Callable[..., Any]) -> bool:

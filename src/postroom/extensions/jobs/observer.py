@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from postroom.base.system.threads import refuse_on_a_loop
-from postroom.extend import Queue, acancel_event, cancel_event, joins_at_call, refuse_async
+from postroom.extend import Route, acancel_event, cancel_event, joins_at_call, refuse_async
 
 if TYPE_CHECKING:
     from postroom.extensions.event_status import EventStatus
@@ -44,38 +44,33 @@ class Observer:
     """Observes the events of one job or flow. Its methods import the table ``results`` and flows late, because a
     process that only enqueues does not need them."""
 
-    def __init__(self, queue: Queue[Any], function: Callable[..., Any]) -> None:
-        self._queue = queue
+    def __init__(self, route: Route[Any], function: Callable[..., Any]) -> None:
+        self._route = route
         self._function = function
         self._name = function.__name__
-
-    def attach(self) -> None:
-        """Gives the function these methods."""
-        for method in ("status", "astatus", "cancel", "acancel", "output", "result", "aresult"):
-            setattr(self._function, method, getattr(self, method))
 
     def status(self, event_id: str) -> "EventStatus":
         """Returns where the job is, and what became of it, as ``event_status`` does."""
         from postroom.extensions.event_status import event_status
 
         refuse_on_a_loop(f"{self._name}.status", "astatus")
-        return event_status(self._queue, event_id)
+        return event_status(self._route, event_id)
 
     async def astatus(self, event_id: str) -> "EventStatus":
         """Returns the status like ``status``, from async code."""
         from postroom.extensions.event_status import aevent_status
 
-        return await aevent_status(self._queue, event_id)
+        return await aevent_status(self._route, event_id)
 
     def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
         """Cancels the job, as ``cancel_event`` does."""
         refuse_async(f"{self._name}.cancel", "acancel", connection)
-        return cancel_event(self._queue, event_id, running=running, connection=connection)
+        return cancel_event(self._route, event_id, running=running, connection=connection)
 
     @joins_at_call
     async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
         """Cancels like ``cancel``, from async code."""
-        return await acancel_event(self._queue, event_id, running=running, connection=connection)
+        return await acancel_event(self._route, event_id, running=running, connection=connection)
 
     def output(self, event_id: str, after: str | None = None) -> "Output":
         """Returns what the job passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
@@ -93,7 +88,7 @@ class Observer:
         """
         from postroom.extensions.output_reader import Output
 
-        return Output(self._queue, self._function, event_id, after)
+        return Output(self._route, self._function, event_id, after)
 
     def result(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits until the job has ended, also through its retries. Returns what the function has returned, as the
@@ -116,7 +111,7 @@ class Observer:
         from postroom.extensions.result_wait import ResultWait
 
         refuse_on_a_loop(f"{self._name}.result", "aresult")
-        return ResultWait(self._queue, self._function, event_id, timeout).wait()
+        return ResultWait(self._route, self._function, event_id, timeout).wait()
 
     @joins_at_call
     async def aresult(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
@@ -124,4 +119,4 @@ class Observer:
         not cancel the job."""
         from postroom.extensions.result_wait import ResultWait
 
-        return await ResultWait(self._queue, self._function, event_id, timeout).wait_async()
+        return await ResultWait(self._route, self._function, event_id, timeout).wait_async()

@@ -17,7 +17,7 @@ from msgspec import structs
 from postroom.base.system.annotations import name_after
 from postroom.base.wire import headers as h
 from postroom.errors import DeclarationError
-from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, current, current_attempt
+from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, Route, current, current_attempt
 
 _OF_THE_JOB: Final = (
     "max_attempts",
@@ -32,22 +32,28 @@ _OF_THE_JOB: Final = (
 """The options of ``Queue`` that each job may set for itself."""
 _PER_EVENT: Final = ("timeout", "once", "keep_results")
 """The options of a worker in which the jobs of a queue may differ. The others describe the executors."""
-_DEFAULTS: Final = AssignQueue("")
-"""A declaration that gives no option."""
+_DEFAULTS: Final = AssignQueue("").in_seconds()
 
 
-def add_job(shared: object, name: str, payload: Any, worker: Any, options: Mapping[str, Any]) -> Queue[Any]:
-    """Adds a job to a queue, and returns the queue as that job publishes to it. Raises DeclarationError."""
+def assignment_on_shared(
+    shared: object, name: str, payload: Any, worker: Any, options: Mapping[str, Any]
+) -> Assignment:
+    """Returns the assignment of a job on a shared queue, without registering it. Raises DeclarationError."""
     queue = _queue(shared, name)
     _check_options(queue, name, options)
-    own = queue.for_job(name, payload, {option: options[option] for option in _OF_THE_JOB if option in options})
+    of_route = {option: value for option, value in options.items() if option in _OF_THE_JOB}
     of_worker = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
-    job = AssignQueue(own, **of_worker).assignment_for(worker)
+    route = Route.of_job(queue, name, payload, of_route)
+    return AssignQueue(queue, **of_worker).assignment_for(worker, route=route)
+
+
+def add_job(job: Assignment) -> None:
+    """Adds a job to the worker of its queue. Raises DeclarationError."""
+    queue = job.queue
     assignments = current().registry.assignments
     others = _other_jobs(assignments.get(queue.name), job)
-    assignments[queue.name] = _combined(queue, {**others, name: job})
+    assignments[queue.name] = _combined(queue, {**others, job.route.job: job})
     queue.is_shared = True
-    return own
 
 
 def _queue(shared: object, job: str) -> Queue[Any]:
@@ -93,7 +99,7 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
     """Returns the jobs that the queue has already. Raises DeclarationError if the new one cannot be among them."""
     if known is None:
         return {}
-    queue, name = job.queue.name, job.queue.job
+    queue, name = job.queue.name, job.route.job
     if not known.jobs:
         raise DeclarationError(
             f"queue {queue!r} has a worker already, {known.where} at {known.place}, so job {name!r} cannot share it: "
@@ -128,7 +134,14 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
     worker = _dispatcher(partial(_select, jobs, options.timeout), first)
     return structs.replace(
-        first, queue=queue, target=worker, options=options, retry_rules={}, extensions=extensions, jobs=jobs
+        first,
+        route=queue,
+        target=worker,
+        options=options,
+        retry_rules={},
+        extensions=extensions,
+        jobs=jobs,
+        calls=None,
     )
 
 

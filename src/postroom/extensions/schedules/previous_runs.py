@@ -9,7 +9,7 @@ from postroom.base.wire.message import id_for_job
 from postroom.base.wire.states import EventState
 from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import PostroomError
-from postroom.extend import Queue, broker, store_of
+from postroom.extend import Route, broker, store_of
 from postroom.extensions.locate import in_history
 
 from .publishing import is_blocked, read_figures
@@ -28,7 +28,7 @@ class PreviousRuns:
         self._figures = cache(read_figures)
         self._running = cache(self._read_running)
 
-    def is_unfinished(self, schedule: StoredSchedule, queue: Queue[Any]) -> bool:
+    def is_unfinished(self, schedule: StoredSchedule, queue: Route[Any]) -> bool:
         if schedule.latest is None or schedule.times.missed == "all":
             return False
         if is_blocked(queue, schedule.times.missed, schedule.latest, self._now, self._figures):

@@ -7,7 +7,7 @@ from typing import Any, Final
 from postroom.base.schedules.schedule_times import MISSED_AFTER, Schedule
 from postroom.base.wire.message import id_for_job
 from postroom.errors import BrokerError, UnknownQueue
-from postroom.extend import Figures, Queue, broker, find_queue
+from postroom.extend import Figures, Route, broker, find_route
 
 MOMENT: Final = timedelta(microseconds=1)
 
@@ -25,7 +25,7 @@ def due_times(times: Schedule, first: datetime, now: datetime, until: datetime) 
     return due, following
 
 
-def is_blocked(queue: Queue[Any], missed: str, latest: datetime | None, now: datetime, figures_of: FiguresOf) -> bool:
+def is_blocked(queue: Route[Any], missed: str, latest: datetime | None, now: datetime, figures_of: FiguresOf) -> bool:
     """Returns whether another event would only pile up: the schedule's ``latest`` one still waits or, with ``missed``
     set to ``latest``, any event waits in a queue that is paused or has no consumer. A blocked schedule stays due, and
     ``missed`` decides what is published once the queue has moved on."""
@@ -58,7 +58,7 @@ def queue_and_event(target: str, event_id: str) -> tuple[str, str]:
     """Returns the queue to which a schedule publishes, and the id that one of its events has there. ``target`` names
     a queue, or a job on a shared one."""
     try:
-        declared = find_queue(target)
+        declared = find_route(target)
     except UnknownQueue:
         return target, event_id
     return declared.name, event_id and id_for_job(declared.job, event_id)

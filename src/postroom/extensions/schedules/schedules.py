@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from postroom.base.schedules.schedule_times import Missed, Schedule, schedule_of
 from postroom.base.system.threads import refuse_on_a_loop
+from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.encryption import has_key, masked_json
 from postroom.base.wire.reserved_names import SCHEDULES
@@ -22,7 +23,7 @@ from postroom.extend import (
     queue_json_publish,
     refuse_async,
 )
-from postroom.extensions.jobs.function import declaration_of
+from postroom.extensions.jobs.definition import definition_of
 
 from .extension import RunTimeSchedules, run_now
 from .store import ScheduleStore, StoredSchedule
@@ -196,19 +197,26 @@ def _checked(name: str) -> str:
 def _set_event(
     name: str, job: Any, arguments: Mapping[str, Any] | None, every: Every, missed: Missed, paused: bool | None
 ) -> ScheduleEvent:
-    declared = declaration_of(job)
-    if declared is None:
+    definition = definition_of(job)
+    if definition is None:
         raise PostroomError(f"schedule {_checked(name)!r} is given {job!r:.80}: pass the function of a job or a flow")
     if not isinstance(arguments, Mapping | None):
         raise WrongPayload(f"schedule {name!r} takes a dict of the job's arguments, not {type(arguments).__name__}")
-    queue, times = declared.queue, schedule_of(every, missed)
-    body = queue.encode(declared.payload_of((), arguments or {}))
-    if any(map(is_only_mask, secrets_in(queue.codec.decode(body)))):
+    route = definition.route
+    times = schedule_of(every, missed)
+    content = definition.content((), arguments or {})
+    if any(map(is_only_mask, secrets_in(route.codec.decode(content.body)))):
         advice = "pass the secret itself" if has_key() else SET_A_KEY
         raise WrongPayload(f"schedule {name!r} would store asterisks in the place of a secret: {advice}")
-    payload = parse(body)
-    target = queue.job or queue.name
-    schedule = StoredSchedule(_checked(name), target, payload, queue.version, queue.marks_calls, times)
+    schedule = StoredSchedule(
+        _checked(name),
+        route.label,
+        parse(content.body),
+        route.version,
+        h.CALL in content.headers,
+        times,
+        details=h.text(content.headers, h.CALL_DETAILS),
+    )
     # A trial message refuses a missing key, and a name that is too long for an id.
     message_for(schedule, tick_id(name, datetime.now(UTC).replace(microsecond=0)))
     return ScheduleEvent("set", name, schedule, paused)

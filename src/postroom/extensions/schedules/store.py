@@ -10,8 +10,9 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.wire import headers as h
 from postroom.base.wire.codec import to_json
-from postroom.base.wire.message import new_id
+from postroom.base.wire.message import Headers, new_id
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.extensions.results.results import Row, results
 
@@ -36,7 +37,8 @@ class ScheduleState(IntEnum):
 
 class StoredSchedule(Struct, frozen=True):
     """``payload`` has this ``version`` of the job's payload, and ``is_call`` if it has arguments by their names.
-    ``next`` is None while the schedule is paused, and ``retry_at`` is set while it is stalled."""
+    ``next`` is None while the schedule is paused, and ``retry_at`` is set while it is stalled. ``details`` is the
+    call's header ``CALL_DETAILS``."""
 
     name: str
     job: str
@@ -48,6 +50,13 @@ class StoredSchedule(Struct, frozen=True):
     latest: datetime | None = None
     problem: str = ""
     retry_at: float | None = None
+    details: str = ""
+
+    @property
+    def headers(self) -> Headers:
+        """The headers that say how to read the payload."""
+        headers: Headers = {h.CALL: True} if self.is_call else {}
+        return headers | {h.CALL_DETAILS: self.details} if self.details else headers
 
 
 Version = tuple[float, str]

@@ -19,7 +19,16 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.tick_ids import tick_id
 from postroom.base.wire.values import ANY
-from postroom.extend import current, current_attempt, find_queue, new_message, queue_json_publish, send_messages
+from postroom.extend import (
+    PublishOptions,
+    content_of_stored,
+    current,
+    current_attempt,
+    find_route,
+    message_of,
+    queue_json_publish,
+    send_messages,
+)
 
 from .previous_runs import PreviousRuns
 from .publishing import due_times, problem_of
@@ -104,7 +113,7 @@ def _advance(
     assert schedule.next is not None
     retry_at = now.timestamp() + RETRY_INTERVAL
     try:
-        queue = find_queue(schedule.job)
+        queue = find_route(schedule.job)
         due, following = due_times(schedule.times, schedule.next, now, now)
         if previous.is_unfinished(schedule, queue):
             return replace(schedule, problem="", retry_at=min(retry_at, following.timestamp()))
@@ -130,9 +139,11 @@ def _carry_over(before: StoredSchedule, after: StoredSchedule, found: StoredSche
 
 def message_for(schedule: StoredSchedule, event_id: str) -> Message:
     """Returns an event of the schedule's job. Raises UnknownQueue, WrongPayload, and what an ``upgrade`` raises."""
-    queue, payload = find_queue(schedule.job), schedule.payload
-    if schedule.version > queue.version:
-        raise NeedsNewerCode(f"its arguments have version {schedule.version}, and this code has {queue.version}")
-    if schedule.version < queue.version and queue.upgrade is not None:
-        payload = queue.upgrade(parse(to_json(payload)), schedule.version)
-    return new_message(queue.for_calls() if schedule.is_call else queue, payload, event_id)
+    route = find_route(schedule.job)
+    payload = schedule.payload
+    if schedule.version > route.version:
+        raise NeedsNewerCode(f"its arguments have version {schedule.version}, and this code has {route.version}")
+    if schedule.version < route.version and route.upgrade is not None:
+        payload = route.upgrade(parse(to_json(payload)), schedule.version)
+    content = content_of_stored(route, payload, schedule.headers)
+    return message_of(route, content, PublishOptions(event_id=event_id))

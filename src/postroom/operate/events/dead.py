@@ -16,12 +16,15 @@ from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import MissingQueue
-from postroom.core.publish.publish import queue_json_publish
+from postroom.core.publish.messages import PublishOptions
+from postroom.core.publish.publish import publish_json
+from postroom.core.queues import registry
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import results_beside
@@ -244,19 +247,32 @@ def error_group_id(reason: str, name: str = "", step: str = "") -> str:
     return sha256((name + signature(reason, step)).encode(errors="replace")).hexdigest()[:16]
 
 
+def is_editable(queue: str, letter: Message) -> bool:
+    """Returns whether a dead letter's payload may be replaced. That of a flow, a step or a signal may not: the new
+    event would have a new id, so a flow would repeat its finished steps, or never get the result."""
+    flow = queue.removesuffix(STEPS_SUFFIX).removesuffix(SIGNALS_SUFFIX)
+    return h.STEP not in letter.headers and registry.find_assignment(flow + SIGNALS_SUFFIX) is None
+
+
 def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: str) -> str:
     """Publishes a dead letter's event with another payload, as JSON, and drops the letter when that is confirmed.
     Returns the id of the new event.
 
     Raises WrongPayload if the payload does not fit the queue, UnknownQueue, NotPublished and PublishUnknown. Then the
-    letter stays."""
+    letter stays. It also stays, and PostroomError is raised, unless it ``is_editable``."""
+    if not is_editable(queue, letter):
+        raise PostroomError(
+            f"{queue} {letter.id} belongs to a flow, which an edit would start again: requeue it as it is, or "
+            "rewind the flow"
+        )
     try:
         data = parse(payload.encode())
     except BadBody as error:
         raise WrongPayload(f"this is not JSON: {error}") from error
     own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
     name = h.name_of(letter.headers) or None
-    event = queue_json_publish(queue, data, priority=h.priority(letter.headers), name=name, headers=own, outbox=False)
+    options = PublishOptions(priority=h.priority(letter.headers), name=name, headers=own, outbox=False)
+    event = publish_json(registry.find_route_of_event(queue, letter.headers), data, options, letter.headers)
     drop_dead_letters(broker, [queue], with_id(letter.id))
     return event
 

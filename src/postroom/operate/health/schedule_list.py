@@ -2,11 +2,14 @@
 
 from datetime import UTC, datetime
 
+import msgspec
+
 from postroom.base.schedules.schedule_times import Tick
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import Stream
 from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
-from postroom.core.publish.publish import queue_json_publish
+from postroom.core.publish.messages import PublishOptions
+from postroom.core.publish.publish import publish_json
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
@@ -32,7 +35,7 @@ def run_schedule_now(name: str, stored_only: bool = False) -> str:
     none."""
     periodic = [queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None]
     if name in periodic and not stored_only:
-        return queue_json_publish(name, Tick(datetime.now(UTC)))
+        return publish_json(registry.find_route(name), msgspec.to_builtins(Tick(datetime.now(UTC))), PublishOptions())
     stores = current().extensions.select(Extension.schedules)
     stored = {plan.name: store for store in stores for plan in store.schedules() if plan.name is not None}
     if name in stored:

@@ -1,0 +1,299 @@
+"""Makes the messages of new events: their ids, and the headers for their options, their keys and their parent."""
+
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import (
+    MAX_DELAY,
+    Content,
+    Header,
+    Headers,
+    Message,
+    bounded_key,
+    check_headers,
+    check_id,
+    id_for_job,
+    new_id,
+    new_ids,
+)
+from postroom.core.queues import registry
+from postroom.core.queues.assign import Assignment
+from postroom.core.queues.queue import Route
+from postroom.core.runtime.attempt import running
+from postroom.errors import PostroomError
+
+
+class PublishOptions(Struct, frozen=True, kw_only=True):
+    """The options of ``queue_json_publish``, which describes them. They are validated when they are used."""
+
+    delay: float | timedelta = 0
+    at: datetime | None = None
+    expires: float | timedelta | None = None
+    urgent: bool = False
+    priority: int | None = None
+    timeout: float | timedelta | None = None
+    hard_timeout: float | timedelta | None = None
+    event_id: str | None = None
+    name: str | None = None
+    headers: Mapping[str, Header] | None = None
+    outbox: bool = True
+    using: str | None = None
+    connection: Any = None
+
+
+NO_OPTIONS: Final = PublishOptions()
+
+
+def message_of(route: Route[Any], content: Content, options: PublishOptions = NO_OPTIONS) -> Message:
+    """Returns the message for a new event. Raises WrongPayload for a wrong key, and PostroomError for an option."""
+    headers = content.headers | _headers_of(route, options)
+    event_id = options.event_id
+    if event_id is None:
+        event_id = new_id()
+    else:
+        check_id(route.name, event_id)
+    if job := _job_of(route, headers):
+        event_id = id_for_job(job, event_id)
+        check_id(route.name, event_id)
+    headers = _with_parent(route, event_id, headers)
+    if route.has_keys:
+        headers = _with_keys(route, content.body, headers)
+    return Message(event_id, content.body, headers, time.time())
+
+
+def messages_of(route: Route[Any], contents: Iterable[Content], options: PublishOptions) -> list[Message]:
+    """Does what ``message_of`` does for many events, each of which gets a new id."""
+    common = _with_parent(route, None, _headers_of(route, options))
+    listed = list(contents)
+    ids = new_ids(len(listed))
+    if job := _job_of(route, common):
+        ids = [id_for_job(job, event_id) for event_id in ids]
+    now = time.time()
+    messages = [
+        Message(event_id, content.body, content.headers | common, now)
+        for event_id, content in zip(ids, listed, strict=True)
+    ]
+    if route.has_keys:
+        for message in messages:
+            _with_keys(route, message.body, message.headers)
+    return messages
+
+
+def new_message(
+    route: Route[Any],
+    payload: Any,
+    event_id: str,
+    *,
+    priority: int = 0,
+    name: str | None = None,
+    headers: Headers | None = None,
+) -> Message:
+    """Returns the message for a payload that a feature publishes, and raises as ``queue_json_publish`` does.
+    ``headers`` are not validated, so they may be Postroom's own. A priority that the queue lacks becomes the
+    nearest that it has."""
+    options = PublishOptions(event_id=event_id, name=name, priority=nearest_priority(route, priority))
+    return message_of(route, Content(route.encode(payload), headers or {}), options)
+
+
+def content_of_json(route: Route[Any], data: Any, original: Headers | None = None) -> Content:
+    """Returns the content for JSON that somebody has typed, which for a job or a flow has the arguments of a call.
+    ``original`` are the headers of the event that it replaces. Raises WrongPayload."""
+    calls = registry.find_calls(route)
+    return Content(route.encode(data)) if calls is None else calls.content_of_json(data, original)
+
+
+def content_of_stored(route: Route[Any], payload: Any, headers: Headers) -> Content:
+    """Returns the content for the payload of a stored schedule, and its ``Content.headers``. Raises WrongPayload."""
+    calls = registry.find_calls(route)
+    return Content(route.encode(payload), headers) if calls is None else calls.content_of_stored(payload, headers)
+
+
+def tick_headers(assignment: Assignment) -> Headers:
+    """Returns the headers for the events of a worker's schedule, which consumers publish without the application's
+    code. They have the version, and for a job the keys that its defaults give."""
+    route = assignment.route
+    headers = _headers_of(route, NO_OPTIONS)
+    if assignment.calls is None or not route.has_keys:
+        return headers
+    with suppress(Exception):  # The defaults may be no keys, and a key function is the application's.
+        return _with_keys(route, assignment.calls.tick_content().body, dict(headers))
+    return headers
+
+
+def _job_of(route: Route[Any], headers: Headers) -> str:
+    """Returns the job of a new event if jobs share the queue, or else an empty string."""
+    return route.job or (h.name_of(headers) if route.queue.is_shared else "")
+
+
+def _with_parent(route: Route[Any], event_id: str | None, headers: Headers) -> Headers:
+    """Adds the running event, if any, to the headers as the new event's parent, and returns them. An event that is
+    published again with its own id, as by a worker that retries it itself, keeps its parent."""
+    if (attempt := running.get()) is None:
+        return headers
+    parent = attempt.events[0].id if len(attempt.events) == 1 else ""
+    if (attempt.queue, parent) != (route.name, event_id):
+        headers[h.PARENT] = f"{attempt.queue} {parent}"
+    elif h.PARENT in attempt.messages[0].headers:
+        headers[h.PARENT] = attempt.messages[0].headers[h.PARENT]
+    return headers
+
+
+def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
+    """Adds the event's keys to the headers, and returns them."""
+    queue = route.queue
+    # The keys are read from the decoded body, so that they match the payload that the worker will see.
+    payload = route.codec.decode(body) if route.keys else None
+    if queue.order is not None:
+        headers[h.KEY] = queue.order.key(payload)
+    if queue.throttle is not None:
+        headers[h.LIMIT_KEY] = "" if queue.counted_by is None else queue.counted_by.key(payload)
+    if queue.fair_by is not None:
+        headers[h.FAIR_KEY] = queue.fair_by.key(payload)
+    if route.unique_by is None:
+        return headers
+    if route.unique_by is queue.counted_by:
+        headers[h.UNIQUE_BY] = route.unique_by.name
+    else:  # with ``UNIQUE_BY``, release 0.4 would keep one event of each limit key
+        key = f"{route.job} {route.unique_by.name}={route.unique_by.key(payload)}"
+        headers[h.UNIQUE_KEY] = bounded_key(key.lstrip())
+    return headers
+
+
+def _headers_of(route: Route[Any], options: PublishOptions) -> Headers:
+    """Returns a new event's headers: the publisher's own, and its version, deadline, urgency, time limits and name.
+    Raises PostroomError."""
+    headers: Headers = {h.VERSION: route.version} if route.version > 1 else {}
+    if options.urgent or options.priority is not None:
+        headers |= _priority(route, options.urgent, options.priority)
+    if options.expires is not None:
+        headers[h.DEADLINE] = _deadline(route, options.expires)
+    if options.timeout is not None or options.hard_timeout is not None:
+        headers |= _time_limits(route, options.timeout, options.hard_timeout)
+    if options.name is not None or route.queue.is_shared:
+        headers[h.NAME] = _name(route, options.name)
+    if options.headers:
+        headers |= _publishers_headers(route, options.headers)
+        check_headers(route.name, headers)
+    return headers
+
+
+def _deadline(route: Route[Any], expires: float | timedelta) -> float:
+    uniqueness = route.uniqueness
+    if uniqueness is not None and (uniqueness.debounce or uniqueness.keep == "first"):
+        raise PostroomError(
+            f'{route.label!r} has debounce or keep="first", which would not hold for a job that expires: leave out '
+            "expires=, and raise Drop if it is too late"
+        )
+    return time.time() + _seconds("expires", expires, route)
+
+
+def _publishers_headers(route: Route[Any], headers: Mapping[str, Header]) -> Headers:
+    if not isinstance(headers, Mapping):
+        raise PostroomError(
+            f'headers {headers!r:.80} for queue {route.name!r}: give a dict such as {{"tenant": "ada"}}'
+        )
+    for name in headers:
+        if str(name).lower().startswith((h.PREFIX, "x-")):
+            raise PostroomError(
+                f"header {name!r} for queue {route.name!r}: names that start with {h.PREFIX!r} or 'x-' are taken"
+            )
+    return dict(headers)
+
+
+def nearest_priority(route: Route[Any], priority: int) -> int:
+    """Returns the priority that the route's events may have and that is nearest to this one."""
+    return next(level for level in (priority, int(priority > 0), 0) if _takes_priority(route, level))
+
+
+def _takes_priority(route: Route[Any], priority: int) -> bool:
+    """Returns whether the queue's events may have this priority."""
+    if route.queue.order is not None:
+        return priority == 0
+    return priority in (0, 1) or route.has_keys or route.queue.priorities
+
+
+def _priority(route: Route[Any], urgent: bool, priority: int | None) -> Headers:
+    if priority is None:
+        priority = int(urgent)
+    elif type(priority) is not int or abs(priority) > h.MAX_PRIORITY:
+        raise PostroomError(f"priority {priority!r:.80} for queue {route.name!r}: give a whole number from -2 to 2")
+    elif urgent and priority != 1:
+        raise PostroomError(f"queue {route.name!r}: urgent=True means priority=1; give only one of the two")
+    if not _takes_priority(route, priority):
+        raise PostroomError(
+            f"queue {route.name!r} has only the priorities 0 and 1: declare it with priorities=True"
+            if route.queue.order is None
+            else f"queue {route.name!r} has order_by, and an urgent job would overtake earlier ones of its key: "
+            "leave out urgent=True and priority=, or use another queue"
+        )
+    headers: Headers = {h.URGENT: True} if priority > 0 else {}
+    return headers if priority in (0, 1) else headers | {h.PRIORITY: priority}
+
+
+def _name(route: Route[Any], name: str | None) -> str:
+    if route.job:
+        if name not in (None, route.job):
+            raise PostroomError(f"job {route.job!r} shares its queue, and the name selects the job: leave out name=")
+        return route.job
+    if name is None:
+        raise PostroomError(f"jobs share the queue {route.name!r}: enqueue one of them, or give its name instead")
+    if not (isinstance(name, str) and 0 < len(name) <= h.MAX_NAME_LENGTH and name.isprintable()):
+        raise PostroomError(
+            f"name {name!r:.80} for queue {route.name!r}: give 1 to {h.MAX_NAME_LENGTH} printable characters"
+        )
+    return name
+
+
+def _time_limits(
+    route: Route[Any], soft: float | timedelta | None, hard: float | timedelta | None
+) -> dict[str, float]:
+    limits = {}
+    for name, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
+        if value is not None:
+            limits[header] = _seconds(name, value, route)
+            if not limits[header] or value is True:
+                raise PostroomError(f"{name} {value!r} for queue {route.name!r}: give more than 0 seconds")
+    if len(limits) == 2 and limits[h.HARD_TIMEOUT] < limits[h.TIMEOUT]:
+        raise PostroomError(
+            f"hard_timeout {hard!r} for queue {route.name!r} is shorter than timeout {soft!r}: give at least as much"
+        )
+    return limits
+
+
+def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime | None = None) -> float:
+    """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
+    if at is None and delay == 0:
+        return 0.0
+    if at is not None:
+        if delay:
+            raise PostroomError(f"queue {route.name!r}: give delay= or at=, not both")
+        if getattr(at, "tzinfo", None) is None:
+            raise PostroomError(
+                f"at={at!r} for queue {route.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
+                " timezone.now(), plus what is to pass"
+            )
+        delay = max(0.0, at.timestamp() - time.time())
+        if delay > MAX_DELAY:
+            raise PostroomError(f"at={at} for queue {route.name!r} is more than a year away: give an earlier time")
+    seconds = _seconds("delay", delay, route)
+    if seconds and route.queue.order is not None:
+        raise PostroomError(
+            f"queue {route.name!r} has order_by, and a delayed job has no place in an order: "
+            "enqueue it when it is due"
+        )
+    return seconds
+
+
+def _seconds(name: str, value: float | timedelta, route: Route[Any]) -> float:
+    seconds = value if isinstance(value, int | float) else getattr(value, "total_seconds", lambda: -1)()
+    if not 0 <= seconds <= MAX_DELAY:
+        raise PostroomError(
+            f"{name} {value!r} for queue {route.name!r}: give seconds or a timedelta, from 0 to a year"
+        )
+    return float(seconds)

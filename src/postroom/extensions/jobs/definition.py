@@ -1,0 +1,142 @@
+"""What is declared about a job or a flow, and how a call of it becomes a message and a call again.
+
+``send_invite.enqueue(7)`` sends a message with:
+
+- a **body** that is the JSON of the arguments by their names, ``{"user_id": 7}``, validated against the annotations.
+  If the queue has keys, the defaults are filled in, because one of them may be the key. A flow with one parameter
+  sends the argument itself.
+- the header ``CALL`` if the body has arguments by their names, and ``CALL_DETAILS`` for what JSON cannot say.
+- the id and the headers that ``core/publish/messages.py`` gives every message: its version, options and keys.
+
+Steps of flows, schedules, edited dead letters and ``postroom publish`` get their ``Content`` here too.
+"""
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Content, Headers, Message
+from postroom.errors import WrongPayload
+from postroom.extend import DEFINITION, PublishOptions, Route, message_of, messages_of, queues_by_code
+
+from .arguments import Arguments, SingleArgument, are_plain, fields_in
+from .call_details import details_header, details_in
+from .function import DeclaredFunction
+
+_ONLY_CALL: Final[Headers] = {h.CALL: True}
+_TICK_FIELDS: Final = ["due"]
+
+
+class JobDefinition(Struct, frozen=True, eq=False):
+    """A job or a flow. ``has_own_queue`` says whether a flow that calls it must publish the call, because it has
+    options or is a flow itself. Each method that returns a ``Content`` raises WrongPayload."""
+
+    declared: DeclaredFunction
+    arguments: Arguments | SingleArgument
+    route: Route[Any]
+    has_own_queue: bool
+    is_periodic: bool
+    is_flow: bool = False
+
+    @property
+    def function(self) -> Callable[..., Any]:
+        return self.declared.function
+
+    def attach(self) -> None:
+        """Lets the function and its code lead to this definition."""
+        vars(self.function).update({DEFINITION: self, "queue": self.route.queue})
+        code = getattr(inspect.unwrap(self.function), "__code__", None)
+        if code is not None:
+            queues_by_code[code] = self.route.name
+
+    # From a call to a message
+
+    def message(self, content: Content, options: PublishOptions) -> Message:
+        return message_of(self.route, content, options)
+
+    def messages(self, items: Iterable[Any], options: PublishOptions) -> list[Message]:
+        """Returns a message for each item of ``enqueue_many``."""
+        return messages_of(self.route, map(self.content_of_item, items), options)
+
+    def content(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Content:
+        """Returns the content for the arguments of a call."""
+        has_positions = args and not self.is_flow and self.declared.needs_positions
+        return self.content_of_payload(self.arguments.payload(args, kwargs), len(args) if has_positions else 0)
+
+    def content_of_item(self, item: Any) -> Content:
+        """Returns the content for a tuple or a dict of arguments. For a flow with one parameter, the item is the
+        argument itself if that fits."""
+        arguments = self.arguments
+        if isinstance(arguments, Arguments):
+            return self.content(*arguments.call_in(item))
+        try:
+            return self.content_of_payload(item)
+        except WrongPayload:
+            if (call := arguments.call_in(item)) is None:
+                raise
+        return self.content(*call)
+
+    def content_of_json(self, data: Any, original: Headers | None = None) -> Content:
+        """Returns the content for arguments that somebody has typed, perhaps in the place of an event with the
+        ``original`` headers."""
+        arguments = self.arguments
+        if not (isinstance(arguments, Arguments) and arguments.names and isinstance(data, dict)):
+            return Content(self.route.encode(data))
+        if self._is_tick(data):
+            return self.tick_content()
+        positional = details_in(original).positional if original and h.CALL_DETAILS in original else 0
+        return self.content_of_payload(arguments.payload((), data), positional)
+
+    def content_of_stored(self, payload: Any, headers: Headers) -> Content:
+        """Returns the content for a payload that a schedule has stored with these headers. It may have arguments
+        that a deploy has removed since."""
+        return Content(self.route.encode(self._with_defaults(payload)), headers)
+
+    def tick_content(self) -> Content:
+        return self.content((), {})
+
+    def content_of_payload(self, payload: Any, positional: int = 0) -> Content:
+        """Returns the content for a payload. The job's decorators get so many ``positional`` arguments."""
+        payload = self._with_defaults(payload)
+        body = self.route.encode(payload)
+        headers = _ONLY_CALL if self.arguments.by_name else {}
+        named = self.arguments.named(payload)
+        if positional or not are_plain(named):
+            headers = headers | details_header(named, positional)
+        return Content(body, headers)
+
+    def _with_defaults(self, payload: Any) -> Any:
+        if self.arguments.defaults and self.route.has_keys and isinstance(payload, dict):
+            return {**self.arguments.defaults, **payload}
+        return payload
+
+    # From a message to a payload
+
+    def decode(self, event: Message, clock: Callable[[], float]) -> Any:
+        """Returns an event's payload. The code that has enqueued it may have had other parameters. Raises BadBody and
+        NeedsNewerCode."""
+        route = self.route
+        if self.is_periodic and h.CALL not in event.headers and self._is_tick(fields_in(event.body) or {}):
+            return route.codec.decode(b"{}" if self.arguments.by_name else event.body)
+        if route.is_outdated(event):
+            payload = route.decode(event)
+        else:
+            payload = route.codec.decode(self.arguments.adapted_body(event, clock))
+        if h.CALL_DETAILS in event.headers:
+            details_in(event.headers).unset_fields(self.arguments.named(payload))
+        return payload
+
+    def _is_tick(self, fields: Mapping[str, Any]) -> bool:
+        return self.is_periodic and list(fields) == _TICK_FIELDS
+
+
+def definition_of(function: object) -> JobDefinition | None:
+    """Returns the definition of a job or a flow. Returns None for anything else, also for a wrapper with another
+    name to which ``functools.wraps`` has copied the job's attributes."""
+    definition = getattr(function, DEFINITION, None)
+    if not isinstance(definition, JobDefinition):
+        return None
+    return definition if function is definition.function or function is definition.declared.outermost() else None
