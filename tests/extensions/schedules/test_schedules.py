@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 import pytest
 from cryptography.fernet import Fernet
 
-from postroom.core.queues.registry import find_route
 from postroom import Queue, Run, Schedules, Secret, Tick, cron, current_event, flow, job, queue_json_publish
 from postroom.base.wire.reserved_names import SCHEDULES
+from postroom.core.queues.registry import find_route
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.schedules.worker import ScheduleEvent

@@ -13,6 +13,7 @@ from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, schedule_of
 from postroom.base.system.annotations import signature, type_hint, without_metadata
+from postroom.base.system.durations import Duration, in_seconds
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
 from postroom.base.wire.message import Content, Headers, Message
@@ -20,7 +21,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from . import class_attributes
-from .declaring import SourceLine, declares, expect, here, in_seconds, refuse_declaration
+from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .queue import Queue, Route
 from .worker import BatchWorker, Worker
 
@@ -134,9 +135,6 @@ class Assignment(Struct, frozen=True):
     def where(self) -> str:
         """The worker's full name, for messages."""
         return f"{self.target.__module__}.{self.target.__qualname__}"
-
-
-Duration = float | timedelta
 
 
 class _OtherOptions(Options, frozen=True, kw_only=True):

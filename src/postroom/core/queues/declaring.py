@@ -3,7 +3,6 @@
 import os
 import sys
 from collections.abc import Callable
-from datetime import timedelta
 from functools import wraps
 from types import ModuleType, UnionType
 from typing import Any, Final, TypeVar, cast
@@ -63,14 +62,6 @@ def expect(
         raise DeclarationError(f"queue {queue!r}: {option} is {value!r}; give {wanted}")
     if least is not None and isinstance(value, int | float) and not value >= least:
         raise DeclarationError(f"queue {queue!r}: {option} is {value}, it must be at least {least}")
-
-
-T = TypeVar("T")
-
-
-def in_seconds(duration: T | timedelta) -> T | float:
-    """Returns the seconds of a ``timedelta``, and any other value as it is."""
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -24,6 +24,7 @@ from typing import (
 
 from postroom.base.policy.key_rules import Keep, Throttle, Uniqueness
 from postroom.base.schedules.schedule_times import UNIT_SECONDS
+from postroom.base.system.durations import in_seconds
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
 from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY, Message
@@ -31,7 +32,7 @@ from postroom.base.wire.secret import SET_A_KEY
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload
 
-from .declaring import SourceLine, declares, expect, here, in_seconds, refuse_declaration
+from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .payload_key import PayloadKey
 
 P = TypeVar("P")

@@ -12,7 +12,7 @@ from postroom.base.formatting import counted
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.core.queues import registry
-from postroom.core.queues.queue import Queue, QueueLike
+from postroom.core.queues.queue import QueueLike, Route
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
 
@@ -108,7 +108,7 @@ def find_jobs(
             block a running event loop.
     """
     refuse_on_a_loop("find_jobs", "afind_jobs")
-    return _Finder(registry.find_queue(queue), arguments, states, limit, timeout).find()
+    return _Finder(registry.find_route(queue), arguments, states, limit, timeout).find()
 
 
 async def afind_jobs(
@@ -133,7 +133,7 @@ class _Finder:
 
     def __init__(
         self,
-        queue: Queue[Any],
+        queue: Route[Any],
         arguments: Mapping[str, Any] | None,
         states: str | Collection[str],
         limit: int,

@@ -1,6 +1,5 @@
 """Compares the arguments of stored jobs with the values that ``find_jobs`` was given. It decrypts no secret."""
 
-import time
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
@@ -12,7 +11,7 @@ from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.message import Message
 from postroom.base.wire.secret import MASK, attributes_of, secrets_in
 from postroom.core.queues import registry
-from postroom.core.queues.queue import Queue
+from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError, did_you_mean
 
 from .search import SearchHit
@@ -24,7 +23,7 @@ class ArgumentFilter:
     """``wanted`` has values by the dotted paths of arguments. Raises PostroomError, which begins with ``what``, if no
     job of the queue can have them."""
 
-    def __init__(self, what: str, queue: Queue[Any], wanted: Mapping[str, Any]) -> None:
+    def __init__(self, what: str, queue: Route[Any], wanted: Mapping[str, Any]) -> None:
         assignment = registry.find_assignment(queue.name)
         if assignment is not None:
             assignment = assignment.jobs.get(queue.job, assignment)
@@ -77,7 +76,7 @@ class ArgumentFilter:
         body = masked_json(hit.body or b"")
         try:
             if h.number(hit.headers, h.VERSION, 1) < self._queue.version:
-                payload = self._queue.decode(Message(hit.id, body, hit.headers, 0.0), time.time)
+                payload = self._queue.decode(Message(hit.id, body, hit.headers, 0.0))
             else:
                 payload = self._queue.codec.decode(body)
         except (BadBody, NeedsNewerCode):
