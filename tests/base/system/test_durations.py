@@ -45,7 +45,6 @@ def annotations_of(function):
     return annotations
 
 
-@pytest.mark.xfail(strict=True, reason="Some options of queues, jobs, flows and steps take only seconds.")
 def test_each_parameter_that_takes_seconds_takes_a_timedelta():
     durations = {
         f"{name}({parameter}=)": str(annotation)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from postroom.extend import assignments, find_assignment
-from postroom.extensions.declared_function import declaration_of
+from postroom.extensions.jobs.definition import definition_of
 
 from .fingerprint import Details, Source
 from .functions import exists, location_of
@@ -18,9 +18,9 @@ def bare_name(location: str) -> str:
 def jobs_among(functions: Iterable[Callable[..., Any]]) -> dict[str, str]:
     """Returns the locations of those functions that are jobs or flows, by their declared names."""
     return {
-        job.queue.job or job.queue.name: location_of(function)
+        job.route.job or job.route.name: location_of(function)
         for function in functions
-        if (job := declaration_of(function)) is not None
+        if (job := definition_of(function)) is not None
     }
 
 
@@ -59,7 +59,7 @@ def present_location(location: str) -> str:
     been renamed within its module since the step was published."""
     assignment = find_assignment(bare_name(location))
     function = None if assignment is None else getattr(assignment.target, "function", None)
-    job = declaration_of(function)
+    job = definition_of(function)
     if job is None or job.has_own_queue:
         return location
     present = location_of(job.function)
