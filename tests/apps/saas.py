@@ -5,8 +5,10 @@ import signal
 import time
 from pathlib import Path
 
+import sentry_sdk
 import sqlalchemy
 from pydantic import BaseModel, SecretStr
+from sentry_sdk.transport import Transport
 from sqlalchemy.orm import sessionmaker
 
 from postroom import Run, Schedules, Secret, current_event, flow, job, write_output
@@ -21,6 +23,15 @@ schedules = Schedules()
 def note(name: str, line: str) -> None:
     with (FOLDER / name).open("a") as file:
         file.write(f"{line}\n")
+
+
+class ToFile(Transport):
+    def capture_envelope(self, envelope) -> None:
+        note("sentry", envelope.serialize().decode())
+
+
+if os.environ.get("SAAS_SENTRY"):
+    sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=ToFile, auto_enabling_integrations=False)
 
 
 def wait_for_gate() -> None:

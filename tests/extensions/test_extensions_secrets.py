@@ -1,4 +1,4 @@
-"""A secret's plain text is in no store, no log, no command's output and no page."""
+"""A secret's plain text is in no store, no log, no report to Sentry, no command's output and no page."""
 
 import re
 import subprocess
@@ -7,6 +7,8 @@ import sys
 import httpx
 import pytest
 
+from postroom import Secret
+from postroom.base.wire.codec import to_json
 from postroom.base.wire.reserved_names import SCHEDULES
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
@@ -48,7 +50,7 @@ def pages_of_dashboard(stage):
 
 
 @pytest.mark.slow
-def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhere, saas, request):
+def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhere, saas, request, monkeypatch):
     def command(*words):
         arguments = [sys.executable, "-m", "postroom", *words, "--app", SAAS]
         return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
@@ -62,8 +64,13 @@ def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhe
     flow_id = saas.onboard.enqueue(account)
     saas.sign_up.with_options(delay=3600).enqueue(account, TOKEN, 0)
     saas.schedules.set("weekly", saas.sign_up, {"account": account, "token": TOKEN, "fails": 0}, every="300d")
-    anywhere.consumer("--all", app=SAAS)
-    anywhere.until(lambda: len(lengths()) == 3 and len(anywhere.dead("sign_up")) == 2)
+    anywhere.publish("sign_up", to_json({"token": Secret(TOKEN)}))  # as if a deploy had added parameters
+    with monkeypatch.context() as for_the_worker:
+        for_the_worker.setenv("SAAS_SENTRY", "1")
+        anywhere.consumer("--all", app=SAAS)
+    anywhere.until(lambda: len(lengths()) == 3 and len(anywhere.dead("sign_up")) == 3)
+    reports = (anywhere.folder / "sentry").read_text()  # It is among the stored bytes.
+    assert all(text in reports for text in ("Undecodable", "no luck", '"vars"'))
     anywhere.open_gate()
     command("dead", "requeue", "sign_up", ids[2])
     anywhere.until(lambda: saas.schedules.get("weekly"))

@@ -4,17 +4,19 @@ import logging
 from dataclasses import dataclass
 from datetime import date
 from typing import Annotated, Any
+from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
+import sentry_sdk
 from cryptography.fernet import Fernet
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretBytes, SecretStr, field_serializer
 
 from postroom import NeedsNewerCode, Run, Secret, flow, job, notify_flow
-from postroom.base.wire.codec import Codec, arguments_type
+from postroom.base.wire.codec import BadBody, Codec, arguments_type
 from postroom.base.wire.encryption import MARKER, masked_json
 from postroom.base.wire.values import ANY, ValueType
 from postroom.errors import SettingsError, WrongPayload
@@ -78,6 +80,12 @@ class Mixed:
     pin: SecretStr
 
 
+class Request(BaseModel, frozen=True):
+    account: UUID | str
+    headers: dict[str, str | SecretStr]
+    extra: Any = None
+
+
 class Hook(msgspec.Struct):
     tokens: dict[int, Secret]
 
@@ -99,6 +107,12 @@ VALUES = [
     (Login, Login("ada", Secret(PLAIN))),
     (Mixed, Mixed(ACCOUNT, SecretStr(PLAIN))),
     (Hook, Hook({7: Secret(PLAIN)})),
+    (Request, Request(account=UUID(int=1), headers={"Accept": "text/csv", "Authorization": SecretStr(PLAIN)})),
+    (tuple[Request, SecretStr], (Request(account=UUID(int=1), headers={}), SecretStr(PLAIN))),
+    (tuple[Request, SecretBytes], (Request(account=UUID(int=1), headers={}), SecretBytes(b"\xff"))),
+    (Request, Request(account=UUID(int=1), headers={}, extra=[SecretStr(PLAIN)])),
+    (tuple[Hook, SecretStr], (Hook({}), SecretStr(PLAIN))),
+    (tuple[Any, Secret], (Secret(PLAIN), Secret(PLAIN))),
     (Any, Secret(PLAIN)),
     (dict[str, Any], {"password": SecretStr(PLAIN)}),
 ]
@@ -149,6 +163,34 @@ def test_a_token_never_becomes_plain_text():
     for annotation, value in ((Login, {"user": token, "token": "x"}), (str, token), (dict[str, str], {"a": token})):
         with pytest.raises(WrongPayload):
             Codec(annotation).encode("q", value)
+
+
+class Faulty(BaseModel):
+    token: SecretStr
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def look_up(cls, data):
+        return data["region"]
+
+
+class Longer(BaseModel):
+    token: SecretStr = Field(min_length=50)
+
+
+class Unprotected(BaseModel):
+    token: str = Field(alias="apiToken")
+    other: SecretStr | None = None
+
+
+@pytest.mark.parametrize("annotation", [Login, Account, Faulty, Longer, Unprotected])
+def test_sentry_finds_no_decrypted_value_in_the_frames_of_an_error(annotation):
+    body = ANY.store({"token": SecretStr(PLAIN)}, 1000).body
+    with pytest.raises((BadBody, KeyError)) as refusal:
+        Codec(annotation).decode(body)
+    report, _ = sentry_sdk.utils.event_from_exception(refusal.value)
+    assert "'vars'" in repr(report)
+    assert PLAIN not in repr(report)
 
 
 def test_a_cut_off_token_is_masked():

@@ -7,9 +7,11 @@ import datetime
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from importlib import import_module
-from typing import Any, Final, Generic, TypeVar, cast, get_args
+from types import NoneType, UnionType
+from typing import Any, Final, Generic, TypeVar, Union, cast, get_args, get_origin
 
 import msgspec
 
@@ -27,6 +29,7 @@ SAFE_DEPTH: Final = 100
 TOO_DEEP: Final = f"is nested too deeply for Python's recursion limit (stay within {SAFE_DEPTH} levels)"
 
 _MASK: Final = MASK.encode()
+_BASE64: Final = {"val_json_bytes": "base64"}
 
 MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
@@ -72,8 +75,6 @@ def _build(cls: Any, data: Any) -> Any:
     """Converts parsed JSON to a class that msgspec does not know."""
     if is_pydantic(cls):
         try:
-            if class_mentions_secret(cls):
-                return Codec(cls).validate_decrypted(data)
             return Codec(cls).decode(to_json(data))
         except BadBody as error:
             raise ValueError(str(error)) from None  # msgspec adds the place
@@ -82,6 +83,20 @@ def _build(cls: Any, data: Any) -> Any:
     if isinstance(data, str) and is_built_by_hook(cls):
         return cls(data)
     return data  # msgspec refuses it unless it is an instance of the class
+
+
+def _build_from_objects(cls: Any, data: Any) -> Any:
+    """Does what ``_build`` does, for data that may contain secrets and other decoded values."""
+    if isinstance(data, get_origin(cls) or cls):
+        return data
+    if is_secret_type(cls) and is_secret_type(type(data)):
+        return _build_secret(cls, data.get_secret_value())
+    if not is_pydantic(cls):
+        return _build(cls, data)
+    try:
+        return Codec(cls)._validate_objects(data)
+    except BadBody as error:
+        raise ValueError(str(error)) from None
 
 
 def _build_secret(cls: Any, data: Any) -> Any:
@@ -96,6 +111,15 @@ def _build_secret(cls: Any, data: Any) -> Any:
 @lru_cache(100)
 def _adapter_of(cls: Any) -> Any:
     return import_module("pydantic").TypeAdapter(cls)
+
+
+def _adapter_for_json(annotation: Any) -> Any:
+    """Returns pydantic's validator for a type, which reads bytes as msgspec writes them."""
+    pydantic = import_module("pydantic")
+    try:
+        return pydantic.TypeAdapter(annotation, config=_BASE64)
+    except pydantic.PydanticUserError:  # It has a configuration of its own.
+        return pydantic.TypeAdapter(annotation)
 
 
 def with_models(value: Any) -> Any:
@@ -153,7 +177,7 @@ class Codec(Generic[P]):
         self._decode: Callable[[bytes], P]
         try:
             if self._contains_models:
-                self._adapter = import_module("pydantic").TypeAdapter(type)
+                self._adapter = _adapter_for_json(type)
                 self._decode = partial(self._adapter.validate_json, **self._names)
             elif not self._pydantic:
                 self._decode = msgspec.json.Decoder(type, dec_hook=_build).decode
@@ -214,7 +238,7 @@ class Codec(Generic[P]):
         """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody, and
         UnknownKey for a secret that cannot be decrypted."""
         if body.find(encryption.MARKER) >= 0:  # ``in`` is slower for bytes
-            return self._decrypt(parse(body))
+            return self._decrypt(body)
         payload = self.decode_as_stored(body)
         if self.has_secrets and _MASK in body:
             guard_masked(payload)
@@ -229,24 +253,43 @@ class Codec(Generic[P]):
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise self._mismatch(error) from None
 
-    def _decrypt(self, data: Any) -> P:
-        """Converts parsed JSON that has encrypted secrets. None of them ever becomes a plain value."""
-        if not self.has_secrets:
-            return self.validate_decrypted(encryption.with_secret_objects(data))
-        payload = self.validate_decrypted(encryption.with_plain_values(data))
-        if encryption.is_exposed(data, payload):
-            raise BadBody("it has a secret where the annotation is no secret type: annotate that place with one")
+    @encryption.clears_frames
+    def _decrypt(self, body: bytes) -> P:
+        """Decodes JSON that has encrypted secrets. It is validated as JSON, so that the other values arrive as they
+        would without a secret. No secret ever arrives as a plain value."""
+        data = parse(body)
+        readable = encryption.with_plain_values(body) if self.has_secrets else encryption.masked_json(body)
+        try:
+            payload = self.decode_as_stored(readable)
+        except BadBody:
+            if not encryption.has_secret_bytes(body):
+                raise
+            payload = self._validate_objects(encryption.with_secret_objects(data))
+        else:
+            if not encryption.are_secrets(data, payload):
+                payload = self._insert_secrets(data, payload)
         guard_masked(payload)
         return payload
 
-    def validate_decrypted(self, data: Any) -> P:
-        """Converts parsed JSON whose secrets are decrypted, and so may be bytes or objects. Raises BadBody."""
+    def _insert_secrets(self, data: Any, payload: P) -> P:
+        """Returns the payload with secrets where JSON cannot ask for one, as for ``str | SecretStr`` and ``Any``."""
+        with suppress(BadBody):  # A validator may refuse the value that it has returned.
+            return self._validate_objects(encryption.with_secrets_inserted(data, payload))
+        try:
+            return self._validate_objects(encryption.with_secret_objects(data))
+        except BadBody as error:
+            raise BadBody(
+                f"it has a secret where the annotation is no secret type: annotate that place with one ({error})"
+            ) from None
+
+    def _validate_objects(self, data: Any) -> P:
+        """Converts parsed JSON in which some values are already decoded. Raises BadBody."""
         try:
             if self._pydantic:
                 return cast(P, self.type.model_validate(data, strict=False, **self._names))
             if self._contains_models:
                 return cast(P, self._adapter.validate_python(data, strict=False, **self._names))
-            return cast(P, msgspec.convert(data, self.type, dec_hook=_build, str_keys=True))
+            return cast(P, msgspec.convert(data, self.type, dec_hook=_build_from_objects, str_keys=True))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
             raise self._mismatch(error) from None
 
@@ -271,6 +314,7 @@ class Codec(Generic[P]):
         schema = self.type.__pydantic_core_schema__ if self._pydantic else self._adapter.core_schema
         return BadBody(mismatch.of_pydantic(error, schema))
 
+    @encryption.clears_frames
     def _dump(self, payload: Any) -> bytes:
         """Returns the JSON of a pydantic model, preferring a form that decodes to an equal model. Raises BadBody if
         ``decode`` would refuse every form."""
@@ -318,7 +362,13 @@ def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
         return import_module("typing").TypedDict(name, fields)
     # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
     typed = import_module("typing_extensions").TypedDict(name, fields)
-    typed.__pydantic_config__ = {"val_json_bytes": "base64"}
+    typed.__pydantic_config__ = dict(_BASE64)
+    if mentions_secret(typed) and not any(map(decoded_by_pydantic, fields.values())):
+        pydantic = import_module("pydantic")
+        try:
+            pydantic.TypeAdapter(typed)
+        except pydantic.PydanticSchemaGenerationError:  # Only msgspec knows a neighbour of the secret.
+            return import_module("typing").TypedDict(name, fields)
     return typed
 
 
@@ -446,10 +496,25 @@ def mentions_pydantic(type: Any) -> bool:
 
 
 def decoded_by_pydantic(type: Any) -> bool:
-    """Returns whether a payload type needs pydantic: it mentions a model, also behind a ``type`` statement, or it is
-    a TypedDict with a configuration for pydantic."""
+    """Returns whether a payload type needs pydantic: it mentions a model or another class of pydantic, also behind a
+    ``type`` statement, or it is a TypedDict with a configuration for pydantic."""
     type = getattr(type, "__value__", type)
-    return mentions_pydantic(type) or (hasattr(type, "__pydantic_config__") and hasattr(type, "__required_keys__"))
+    is_configured = hasattr(type, "__pydantic_config__") and hasattr(type, "__required_keys__")
+    return is_configured or mentions_pydantic(type) or _mentions_class_of_pydantic(type)
+
+
+def _mentions_class_of_pydantic(annotation: Any) -> bool:
+    """Returns whether an annotation has a class such as ``HttpUrl``, also among its arguments. A secret counts only
+    in a union with another type, because msgspec can decode it elsewhere."""
+    if is_secret_type(annotation):
+        return False
+    if get_origin(annotation) in (Union, UnionType):
+        members = [member for member in get_args(annotation) if member is not NoneType]
+        if len(members) > 1 and any(is_secret_type(member) and member is not Secret for member in members):
+            return True
+    if isinstance(annotation, type):
+        return annotation.__module__.startswith("pydantic") and hasattr(annotation, "__get_pydantic_core_schema__")
+    return any(map(_mentions_class_of_pydantic, get_args(annotation)))
 
 
 def has_nan(value: Any) -> bool:

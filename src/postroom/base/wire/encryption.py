@@ -8,8 +8,8 @@ import base64
 import re
 import sys
 from collections.abc import Callable
-from functools import lru_cache
-from typing import Any, Final
+from functools import lru_cache, wraps
+from typing import Any, Final, ParamSpec, TypeVar
 
 import msgspec
 
@@ -18,17 +18,53 @@ from postroom.errors import SettingsError
 
 from .secret import MASK, SET_A_KEY, Secret, attributes_of, is_masked, is_secret_type
 
+P = ParamSpec("P")
+R = TypeVar("R")
+
 FIELD: Final = "postroom-secret"
 MARKER: Final = b'"postroom-secret":'
 """Occurs in any JSON that has an encrypted secret."""
 
 _ENCRYPTED: Final = re.compile(rb'\{\s*"postroom-secret":\s*"[\w=-]*(?:"\s*\}?|\Z)')
+_TOKEN: Final = re.compile(rb'\{\s*"postroom-secret":\s*"([^"\\]*)"\s*\}')
+_SCALARS: Final = (str, int, float, bool, type(None))
+_split: Final = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
 
 _key_source: Callable[[], tuple[str, ...]] = tuple
 
 
 class UnknownKey(NeedsNewerCode, SettingsError):
     """None of the keys decrypts a secret. Its event waits, because a deploy may bring the key."""
+
+
+def clears_frames(function: Callable[P, R]) -> Callable[P, R]:
+    """Decorates a function that handles the values of secrets. When an error leaves it, the variables of its frame
+    and of all frames below are cleared, because tools such as Sentry report them. Its arguments stay visible."""
+
+    @wraps(function)
+    def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
+        outer = sys.exception()
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            _clear_frames(error, outer)
+            raise
+
+    return guarded
+
+
+def _clear_frames(error: BaseException, outer: BaseException | None) -> None:
+    """Clears the frames of an error and of its causes, up to ``outer``, which the caller was already handling."""
+    from traceback import clear_frames  # A process that only publishes does without it.
+
+    chain = [error]
+    for link in chain:
+        clear_frames(link.__traceback__)
+        if link.__suppress_context__:
+            link.__context__ = None  # A validation error has its input.
+        for cause in (link.__cause__, link.__context__):
+            if cause is not None and cause is not outer and cause not in chain:
+                chain.append(cause)
 
 
 def read_keys_from(source: Callable[[], tuple[str, ...]]) -> None:
@@ -48,6 +84,7 @@ def _cipher(keys: tuple[str, ...]) -> Any:
     return MultiFernet([Fernet(key) for key in keys])
 
 
+@clears_frames
 def encrypted(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, str]:
     """Returns the stored form of a secret. Raises ValueError if there is no key."""
     if not has_key():
@@ -81,29 +118,71 @@ def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> An
     return data
 
 
-def with_plain_values(data: Any) -> Any:
-    """Returns parsed JSON with the value of each secret in the place of its token. Raises UnknownKey."""
-    return _replace_tokens(data, lambda kind, value: value)
+def with_plain_values(body: bytes) -> bytes:
+    """Returns JSON with the value of each secret in the place of its token. Raises UnknownKey."""
+    return _TOKEN.sub(lambda token: bytes(_split(_decrypt(token[1].decode()))[1]), body)
 
 
+def has_secret_bytes(body: bytes) -> bool:
+    """Returns whether a secret in this JSON holds bytes, which ``with_plain_values`` can only give as base64."""
+    return any(_split(_decrypt(token.decode()))[0] == "SecretBytes" for token in _TOKEN.findall(body))
+
+
+@clears_frames
 def with_secret_objects(data: Any) -> Any:
     """Returns parsed JSON with a secret in the place of each token. Raises UnknownKey."""
-    return _replace_tokens(data, _secret_object)
+    return with_secrets_inserted(data, None)
 
 
-def is_exposed(data: Any, value: Any) -> bool:
-    """Returns whether a token in the parsed JSON ``data`` has become something else than a secret in ``value``, to
-    which that JSON was decoded."""
-    if getattr(value, "__pydantic_root_model__", False):
-        return is_exposed(data, value.root)
+def are_secrets(data: Any, decoded: Any) -> bool:
+    """Returns whether each token in the parsed JSON ``data`` is known to have become a secret in ``decoded``."""
     if _is_token(data):
-        return not is_secret_type(type(value))
-    if isinstance(data, list) and isinstance(value, list | tuple | set | frozenset):
-        return any(map(is_exposed, data, value))
+        return _is_complete_secret(decoded)
+    return all(are_secrets(data[key], part) for key, part in _counterparts(data, decoded).items())
+
+
+def with_secrets_inserted(data: Any, decoded: Any) -> Any:
+    """Returns parsed JSON with a secret in the place of each token. Its other parts are taken from ``decoded``, to
+    which it was decoded, so that they keep their types when they are validated again. Raises UnknownKey."""
+    if _is_token(data):
+        if _is_complete_secret(decoded):
+            return decoded
+        kind, value = msgspec.json.decode(_decrypt(data[FIELD]))
+        return _secret_object(kind, base64.b64decode(value) if kind == "SecretBytes" else value)
+    if type(decoded) not in _SCALARS and not _has_tokens(data):
+        return decoded
+    parts = {key: with_secrets_inserted(data[key], part) for key, part in _counterparts(data, decoded).items()}
+    if isinstance(data, list):
+        return list(parts.values())
+    return parts if isinstance(data, dict) else data
+
+
+def _counterparts(data: Any, decoded: Any) -> dict[Any, Any]:
+    """Returns what each item of a JSON array or object has become, by its index or key. It is None if unknown."""
+    if getattr(decoded, "__pydantic_root_model__", False):
+        return _counterparts(data, decoded.root)
+    if isinstance(data, list):
+        is_known = isinstance(decoded, list | tuple) and len(decoded) == len(data)
+        return dict(enumerate(decoded)) if is_known else dict.fromkeys(range(len(data)))
     if not isinstance(data, dict):
-        return False
-    fields = {str(key): item for key, item in value.items()} if isinstance(value, dict) else attributes_of(value)
-    return any(is_exposed(item, fields[key]) for key, item in data.items() if key in fields)
+        return {}
+    if isinstance(decoded, dict):
+        fields = {str(key): item for key, item in decoded.items()}
+    else:
+        fields = attributes_of(decoded)
+    return {key: fields.get(key) for key in data}
+
+
+def _is_complete_secret(decoded: Any) -> bool:
+    if getattr(decoded, "__pydantic_root_model__", False):
+        return _is_complete_secret(decoded.root)
+    return is_secret_type(type(decoded)) and not isinstance(decoded.get_secret_value(), bytes)
+
+
+def _has_tokens(data: Any) -> bool:
+    if isinstance(data, dict):
+        return _is_token(data) or any(map(_has_tokens, data.values()))
+    return isinstance(data, list) and any(map(_has_tokens, data))
 
 
 def _is_token(data: Any) -> bool:
@@ -116,17 +195,6 @@ def _secret_object(kind: str, value: Any) -> Any:
     import pydantic
 
     return getattr(pydantic, kind)(value)
-
-
-def _replace_tokens(data: Any, build: Callable[[str, Any], Any]) -> Any:
-    if isinstance(data, list):
-        return [_replace_tokens(item, build) for item in data]
-    if not isinstance(data, dict):
-        return data
-    if _is_token(data):
-        kind, value = msgspec.json.decode(_decrypt(data[FIELD]))
-        return build(kind, base64.b64decode(value) if kind == "SecretBytes" else value)
-    return {key: _replace_tokens(item, build) for key, item in data.items()}
 
 
 def _decrypt(token: str) -> bytes:
