@@ -2,6 +2,7 @@
 
 import copy
 import json
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -17,6 +18,7 @@ from hypothesis import strategies as st
 from postroom import Queue, event_status, flow, notify_flow, queue_json_publish
 from postroom.base.wire.values import ANY
 from postroom.errors import DeclarationError
+from postroom.extensions.flows.functions import result_type
 from tests.extensions.flows.effects import broken, do, effects, result_of
 
 
@@ -66,8 +68,48 @@ def without_annotation(_):
     return {1: datetime(2026, 1, 2, tzinfo=UTC), "ids": {UUID(int=1)}, "more": [date(2026, 1, 2), timedelta(1)]}
 
 
+@dataclass
+class Paid:
+    day: date
+
+
+@dataclass
+class Declined:
+    day: date
+
+
+@dataclass
+class Payment:
+    outcome: Paid | Declined
+    due: date
+
+
+def charge(_) -> Paid | Declined:
+    return Declined(date(2026, 1, 2))
+
+
+def charges(_) -> dict[int, tuple[Paid | Declined, date]]:
+    return {7: (charge(0), date(2026, 1, 3))}
+
+
+def payment(_) -> Payment:
+    return Payment(charge(0), date(2026, 1, 3))
+
+
+def counts(_) -> Counter[int]:
+    return Counter([1, 1, 2])
+
+
+def groups(_) -> defaultdict[str, list[Paid]]:
+    return defaultdict(list, a=[Paid(date(2026, 1, 2))])
+
+
+STEPS = [items, maybe, either, receipt, rendered, safe, amounts, without_annotation]
+STEPS += [charge, charges, payment, counts, groups]
+
+
 @pytest.mark.parametrize("parallel", [False, True])
-@pytest.mark.parametrize("step", [items, maybe, either, receipt, rendered, safe, amounts, without_annotation])
+@pytest.mark.parametrize("step", STEPS)
 def test_a_result_keeps_its_value_and_type(postroom, step, parallel):
     seen = []
 
@@ -79,6 +121,40 @@ def test_a_result_keeps_its_value_and_type(postroom, step, parallel):
     result_of(postroom, "shop")
     assert seen == [step(0)] * 2
     assert {type(each) for each in seen} == {type(step(0))}
+
+
+def test_a_checkpoint_without_classes_arrives_as_it_was_stored():
+    assert result_type(charge).decode(b'{"day":"2026-01-02"}', "") == {"day": "2026-01-02"}
+
+
+def unreadable(_) -> "Unknown":  # noqa: F821
+    return charge(0)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postroom, is_child):
+    @flow
+    def child(run, _) -> Paid | Declined:
+        return charge(0)
+
+    @flow
+    def sell(run, uses: bool):
+        result = run.step(child if is_child else unreadable, 0)
+        return uses and bool(result)
+
+    assert sell.result(sell.enqueue(False)) is False
+    sell.enqueue(True)
+    with pytest.raises(DeclarationError, match="would arrive as plain JSON"):
+        postroom.drain()
+
+
+def name_types(*days: date, **urls: pydantic.HttpUrl) -> list[str]:
+    return [type(value).__name__ for value in (*days, *urls.values())]
+
+
+def test_variadic_arguments_of_a_parallel_step_follow_their_annotations(postroom):
+    flow("shop")(lambda run: run.all(partial(name_types, "2026-01-02", home=pydantic.HttpUrl("https://a.example/"))))
+    assert result_of(postroom, "shop") == [["date", "HttpUrl"]]
 
 
 scalars = st.one_of(

@@ -20,6 +20,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.inspect import type_info
 
+from postroom.base.system.annotations import without_metadata
+
 from .codec import (
     TOO_DEEP,
     BadBody,
@@ -27,7 +29,6 @@ from .codec import (
     arguments_type,
     decoded_by_pydantic,
     fields_of,
-    mentions_pydantic,
     name_of,
     refuse_unknown,
 )
@@ -78,7 +79,7 @@ def with_sorted_sets(value: Any) -> Any:
 
 @lru_cache(1000)
 def may_contain_sets(annotation: Any) -> bool:
-    return mentions_pydantic(annotation) or "SetType(" in repr(type_info(annotation))
+    return decoded_by_pydantic(annotation) or "SetType(" in repr(type_info(annotation))
 
 
 def in_order(items: Iterator[Any]) -> list[Any]:
@@ -109,7 +110,7 @@ class ValueType:
         by_pydantic = decoded_by_pydantic(self._codec.type)
         if not by_pydantic and annotation is not object:
             refuse_unknown(annotation)
-        self._has_sets = by_pydantic or may_contain_sets(annotation)
+        self._has_sets = by_pydantic or may_contain_sets(without_metadata(annotation))
 
     def store(self, value: Any, max_bytes: int) -> StoredValue:
         """Returns what to store for a function that has returned this value. It raises nothing, because the
@@ -122,23 +123,25 @@ class ValueType:
             return StoredValue(encoded(value, max_bytes), problem=problem)
         return StoredValue(b"null", problem=problem)
 
-    def encode(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
-        """Returns the JSON of a value and its shape. Raises WrongReply unless ``decode`` will accept them."""
+    def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
+        """Returns the JSON of a value and its shape. Raises WrongReply, which calls the value ``subject``, unless
+        ``decode`` will accept them."""
         try:
-            body = encoded(value, max_bytes) if self.annotation is Any else self._validated(value, max_bytes)
+            encode = encoded if self.annotation is Any else self._validated
+            body = encode(value, max_bytes, subject)
             shape = shape_of(value) if self._is_vague or isinstance(value, str) else None
         except RecursionError:
-            raise WrongReply(f"the result {TOO_DEEP}") from None
+            raise WrongReply(f"{subject} {TOO_DEEP}") from None
         return body, "" if shape is None else msgspec.json.encode(shape).decode()
 
-    def _validated(self, value: Any, max_bytes: int) -> bytes:
+    def _validated(self, value: Any, max_bytes: int, subject: str) -> bytes:
         try:
             enveloped, _ = self._codec.round_trip({"result": value})
         except (BadBody, TypeError, ValueError, OverflowError) as error:
-            encoded(value, max_bytes)  # It explains a value that is no JSON at all.
-            raise WrongReply(f"the result does not fit the annotation {name_of(self.annotation)}: {error}") from error
+            encoded(value, max_bytes, subject)  # It explains a value that is no JSON at all.
+            raise WrongReply(f"{subject} does not fit the annotation {name_of(self.annotation)}: {error}") from error
         body = enveloped[len(_ENVELOPE) : -1]
-        check_result(value, body, max_bytes)
+        check_result(value, body, max_bytes, subject)
         return body
 
     def decode(self, body: bytes, shape: str) -> Any:
@@ -149,7 +152,7 @@ class ValueType:
                 value = restored(_with_secrets(body), msgspec.json.decode(shape))
             except (msgspec.DecodeError, ValueError, RecursionError) as error:
                 raise BadBody(str(error)) from error
-            if self._is_vague or (isinstance(value, str) and self.annotation is str):
+            if self._is_vague or (isinstance(value, str) and without_metadata(self.annotation) is str):
                 return value
         value = self._codec.decode(b"%b%b}" % (_ENVELOPE, body))["result"]
         return with_sorted_sets(value) if self._has_sets else value

@@ -602,6 +602,8 @@ class Execution:
         if self._cancellation is None:
             declared_type = declared_result_type(self.definition.function)
             result = lost_result.stored_value(declared_type, returned, self.definition.queue.max_bytes)
+            if h.STEP in self.journal.event.headers:
+                result = lost_result.for_parent(result, result_type(self.definition.function), returned)
             if result.problem:
                 text = "%s %s is done, but its result was not kept: %s"
                 log.error(text, self.definition.queue.name, self.journal.id, result.problem)

@@ -13,12 +13,13 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from pkgutil import resolve_name
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, TypeVar
 
 import msgspec
 
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
+from postroom.base.wire.recorded_classes import RecordedClasses, value_type
 from postroom.base.wire.reply import encoded
 from postroom.base.wire.values import ANY, UncheckedType, ValueType, is_vague, restored, shape_of
 from postroom.errors import DeclarationError, PostroomError
@@ -168,32 +169,45 @@ def is_async(function: Callable[..., Any]) -> bool:
 
 
 @lru_cache(1000)
-def _type(function: Callable[..., Any], name: str) -> ValueType:
-    """Returns the type of a parameter, or that of the result if ``name`` is ``return``."""
+def _parameter_type(function: Callable[..., Any], name: str) -> ValueType:
+    """Returns the type of a parameter. For ``*args`` and ``**kwargs``, it is that of one item."""
     try:
-        hint = type_hint(function, name, _MISSING)
-    except NameError as error:
-        raise DeclarationError(f"the annotations of {name_of(function)} cannot be read: {error}") from error
-    try:
-        return ANY if hint is _MISSING else ValueType(hint)
-    except DeclarationError as error:
+        hint = type_hint(function, name)
+        if hint is Any or isinstance(hint, TypeVar | ParamSpecArgs | ParamSpecKwargs):
+            return ANY
+        return ValueType(hint if is_vague(hint) else type_hint(function, name, include_extras=True))
+    except (NameError, DeclarationError) as error:
+        if _signature(function).parameters[name].kind in _VARIADIC:
+            return ANY
+        if isinstance(error, NameError):
+            raise DeclarationError(f"the annotations of {name_of(function)} cannot be read: {error}") from error
         raise DeclarationError(f"the parameter {name!r} of step {name_of(function)}: {error}") from error
 
 
 def result_type(function: Callable[..., Any]) -> ValueType:
-    """Returns the type of the function's result. An annotation that cannot be JSON, such as a Django model, is
-    ignored, because the flow may never use that result."""
+    """Returns the type of the function's result. No annotation is refused, because the flow may never use a result
+    that cannot be JSON, such as a Django model."""
     try:
         if isinstance(function, partial) or not hasattr(function, "__qualname__"):
             return _unchecked(function.func if isinstance(function, partial) else type(function).__call__)
-        return _type(function, "return")
-    except (DeclarationError, TypeError):  # TypeError: it cannot be hashed, or has no annotations
+        return _annotated_result_type(function)
+    except TypeError:  # It cannot be hashed, or has no annotations.
         return ANY
 
 
 @lru_cache(1000)
+def _annotated_result_type(function: Callable[..., Any]) -> ValueType:
+    try:
+        hint = type_hint(function, "return", _MISSING)
+    except NameError as error:
+        return RecordedClasses(Any, f"the return annotation of {name_of(function)} cannot be read: {error}")
+    return ANY if hint is _MISSING else value_type(hint)
+
+
+@lru_cache(1000)
 def _unchecked(function: Callable[..., Any]) -> ValueType:
-    return UncheckedType(result_type(function))
+    annotated = result_type(function)
+    return annotated if isinstance(annotated, RecordedClasses) else UncheckedType(annotated)
 
 
 def result_type_of_worker(worker: Any) -> ValueType:
@@ -213,11 +227,29 @@ def typed(
     if shape is not msgspec.UNSET:
         args, kwargs = restored([args, kwargs], shape)
     bound = declared.bind(*args, **kwargs)
-    for name, value in bound.arguments.items():
-        if declared.parameters[name].kind not in _VARIADIC:
-            its = _type(function, name)
-            bound.arguments[name] = value if its is ANY else its.decode(*ANY.encode(value, sys.maxsize))
+    _convert_arguments(function, bound, _decoded)
     return bound
+
+
+def _decoded(declared: ValueType, value: Any) -> Any:
+    return declared.decode(*ANY.encode(value, sys.maxsize))
+
+
+def _convert_arguments(
+    function: Callable[..., Any], bound: inspect.BoundArguments, convert: Callable[[ValueType, Any], Any]
+) -> None:
+    """Replaces each annotated argument by what ``convert`` returns for its type and its value."""
+    for name, value in bound.arguments.items():
+        declared = _parameter_type(function, name)
+        if declared is ANY:
+            continue
+        kind = bound.signature.parameters[name].kind
+        if kind is inspect.Parameter.VAR_POSITIONAL:
+            bound.arguments[name] = tuple(convert(declared, item) for item in value)
+        elif kind is inspect.Parameter.VAR_KEYWORD:
+            bound.arguments[name] = {key: convert(declared, item) for key, item in value.items()}
+        else:
+            bound.arguments[name] = convert(declared, value)
 
 
 def with_shapes(job: Callable[..., Any], payload: Mapping[str, Any], body: bytes) -> bytes:
@@ -248,18 +280,22 @@ def _is_vague(function: Callable[..., Any], name: str) -> bool:
 def with_secrets(
     function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]
 ) -> tuple[Sequence[Any], dict[str, Any]]:
-    """Returns the arguments with a secret in the place of each plain value that the function takes as one, so that it
-    is encrypted. Raises WrongReply if such an argument does not fit."""
+    """Returns the arguments of a parallel step in a form that ``as_json`` accepts, and in which the plain values that
+    the function takes as secrets are encrypted. Raises WrongReply if an argument does not fit its annotation."""
     try:
         bound = _signature(function).bind(*args, **kwargs)
-        types = {name: _type(function, name) for name in bound.arguments}
+        types = [_parameter_type(function, name) for name in bound.arguments]
     except (TypeError, ValueError, DeclarationError):  # The step's worker reports this.
         return args, kwargs
-    secret_names = [name for name, value_type in types.items() if value_type.has_secrets]
-    for name in secret_names:
-        if bound.signature.parameters[name].kind not in _VARIADIC:
-            bound.arguments[name] = types[name].decode(*types[name].encode(bound.arguments[name], sys.maxsize))
-    return (bound.args, bound.kwargs) if secret_names else (args, kwargs)
+    if all(declared is ANY for declared in types):
+        return args, kwargs
+    _convert_arguments(function, bound, _portable)
+    return bound.args, bound.kwargs
+
+
+def _portable(declared: ValueType, value: Any) -> Any:
+    body, shape = declared.encode(value, sys.maxsize, "the argument")
+    return value if shape and not declared.has_secrets else ANY.decode(body, "")
 
 
 def as_json(value: Any) -> Any:

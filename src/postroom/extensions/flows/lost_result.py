@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+from postroom.base.wire.recorded_classes import RecordedClasses
 from postroom.base.wire.values import ANY, StoredValue, ValueType
 from postroom.errors import DeclarationError
 from postroom.extend import is_own_package
@@ -60,6 +61,14 @@ def stored_value(result_type: ValueType, value: Any, max_bytes: int) -> StoredVa
     if isinstance(value, LostResult):
         return StoredValue(b"null", problem=f"it is that of step {value._step!r}, and {value._problem}")
     return result_type.store(value, max_bytes)
+
+
+def for_parent(stored: StoredValue, result_type: ValueType, value: Any) -> StoredValue:
+    """Returns what to store for the result of a child flow. It has no shape, so it is lost if it needs one for its
+    classes."""
+    if stored.problem or not isinstance(result_type, RecordedClasses) or ANY.decode(stored.body, "") == value:
+        return stored
+    return StoredValue(b"null", problem=f"it would arrive as plain JSON: {result_type.problem}")
 
 
 def checkpoint_of(stored: StoredValue) -> tuple[str, bytes]:

@@ -1,0 +1,163 @@
+"""Stores the result of a step whose annotation the codec cannot decode, such as a union of dataclasses.
+
+Such a step is not refused, because its flow may never use the result. Instead, its shape records the class at each
+place of the value. Only a class that the annotation names is ever built. A value with any other object is not stored.
+"""
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable
+from dataclasses import fields, is_dataclass
+from functools import lru_cache, partial
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.system.annotations import field_types
+from postroom.errors import DeclarationError
+
+from .codec import TOO_DEEP, BadBody, fields_of, name_of, to_json
+from .reply import WrongReply
+from .secret import is_secret_type
+from .values import ValueType, shape_of
+
+_CLASSES: Final = "classes"
+"""The key that is added to a shape. Release 0.5 ignores it."""
+
+_CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
+    **{kind.__name__: kind for kind in (list, tuple, dict, Counter, OrderedDict)},
+    **{f"defaultdict {kind.__name__}": partial(defaultdict, kind) for kind in (list, set, dict, int, float, str)},
+}
+
+
+class _Place(Struct, omit_defaults=True):
+    """A container, whose ``items`` are listed by position, or an instance of the class ``cls``. If the codec cannot
+    decode that class either, ``fields`` has the shapes of its fields."""
+
+    container: str = ""
+    items: "dict[int, _Place]" = {}
+    cls: str = ""
+    fields: dict[str, str] | None = None
+
+
+def value_type(annotation: Any) -> ValueType:
+    """Returns the type by which a step's result with this annotation is stored."""
+    try:
+        return ValueType(annotation)
+    except (DeclarationError, TypeError) as error:
+        return RecordedClasses(annotation, str(error))
+
+
+_type_of_class: Final = lru_cache(1000)(value_type)
+
+
+class RecordedClasses(ValueType):
+    """The type of such a result. ``problem`` says why the codec cannot decode ``annotation``. A checkpoint without
+    recorded classes is decoded as if the step had no annotation."""
+
+    def __init__(self, annotation: Any, problem: str) -> None:
+        super().__init__(Any)
+        self.problem = problem
+        self._classes = _classes_in(annotation)
+
+    def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
+        body, shape = super().encode(value, max_bytes, subject)
+        try:
+            place = self._place_of(value, max_bytes)
+        except RecursionError:
+            raise WrongReply(f"{subject} {TOO_DEEP}") from None
+        if place is None:
+            return body, shape
+        shape = msgspec.json.encode({**msgspec.json.decode(shape or "{}"), _CLASSES: place}).decode()
+        try:
+            self.decode(body, shape)
+        except BadBody as error:
+            raise WrongReply(f"{subject} cannot be read back: {error}") from error
+        return body, shape
+
+    def _place_of(self, value: Any, max_bytes: int) -> _Place | None:
+        """Returns what ``_build`` needs for a value, or None if it arrives without that. Raises WrongReply."""
+        if container := _container_of(value):
+            parts = value.values() if isinstance(value, dict) else value
+            places = (self._place_of(part, max_bytes) for part in parts)
+            items = {position: place for position, place in enumerate(places) if place is not None}
+            return _Place(container, items) if items or container not in ("list", "dict") else None
+        if _is_scalar(value) or (isinstance(value, set | frozenset) and all(map(_is_scalar, value))):
+            return None
+        for cls in type(value).__mro__:
+            if self._classes.get(cls.__qualname__) is not cls:
+                continue
+            if not isinstance(_type_of_class(cls), RecordedClasses):
+                return _Place(cls=cls.__qualname__)
+            if types := _types_of_fields(cls):
+                shapes = {name: types[name].encode(getattr(value, name), max_bytes)[1] for name in types}
+                return _Place(cls=cls.__qualname__, fields=shapes)
+        if isinstance(value, str | int | float):
+            return None  # It is equal to its JSON.
+        raise WrongReply(f"a {name_of(type(value))} in the result would arrive as plain JSON: {self.problem}")
+
+    def decode(self, body: bytes, shape: str) -> Any:
+        data = super().decode(body, shape)
+        recorded = msgspec.json.decode(shape or "{}")
+        if not isinstance(recorded, dict) or _CLASSES not in recorded:
+            return data
+        try:
+            return self._build(data, msgspec.convert(recorded[_CLASSES], _Place, str_keys=True))
+        except (LookupError, TypeError, ValueError) as error:
+            raise BadBody(f"it does not fit the classes of its annotation: {error!r}") from error
+
+    def _build(self, data: Any, place: _Place | None) -> Any:
+        if place is None:
+            return data
+        if place.container:
+            parts = data.values() if isinstance(data, dict) else data
+            items = [self._build(part, place.items.get(position)) for position, part in enumerate(parts)]
+            content = dict(zip(data, items, strict=True)) if isinstance(data, dict) else items
+            return _CONTAINERS[place.container](content)
+        cls = self._classes[place.cls]
+        if place.fields is None:
+            return _type_of_class(cls).decode(to_json(data), "")
+        types = _types_of_fields(cls)
+        names = types.keys() & data.keys()
+        return cls(**{name: types[name].decode(to_json(data[name]), place.fields.get(name, "")) for name in names})
+
+
+def _container_of(value: Any) -> str:
+    """Returns the key of the value's class in ``_CONTAINERS``, or an empty string if it is no container."""
+    if not isinstance(value, list | tuple | dict) or (isinstance(value, tuple) and fields_of(value)):
+        return ""
+    if isinstance(value, defaultdict):
+        name = f"defaultdict {name_of(value.default_factory)}"
+        return name if name in _CONTAINERS else "dict"
+    return next(cls.__name__ for cls in type(value).__mro__ if _CONTAINERS.get(cls.__name__) is cls)
+
+
+def _is_scalar(value: Any) -> bool:
+    is_json = type(value) in (str, int, float, bool, type(None))
+    return is_json or is_secret_type(type(value)) or isinstance(shape_of(value), str)
+
+
+def _classes_in(annotation: Any) -> dict[str, Any]:
+    """Returns the classes that an annotation names, also in the fields of a TypedDict, by their names."""
+    classes = {}
+    parts = [annotation]
+    for part in parts:
+        part = getattr(part, "__value__", part)
+        inside = list(get_args(part))
+        cls = get_origin(part) or part
+        if hasattr(cls, "__required_keys__"):
+            inside += field_types(cls)
+        elif isinstance(cls, type) and cls not in (Any, object):
+            classes[cls.__qualname__] = cls
+        parts += [inner for inner in inside if inner not in parts]
+    return classes
+
+
+@lru_cache(1000)
+def _types_of_fields(cls: Any) -> dict[str, ValueType]:
+    """Returns the types of the fields that a dataclass takes. It is empty for other classes, and if the annotations
+    cannot be read."""
+    if not field_types(cls) or not is_dataclass(cls):
+        return {}
+    hints = get_type_hints(cls)
+    return {field.name: value_type(hints[field.name]) for field in fields(cls) if field.init}
