@@ -30,8 +30,8 @@ def calls(monkeypatch):
         method = getattr(kind, name)
 
         def counting(thread, *arguments, **options):
-            method(thread, *arguments, **options)
             calls[name][thread] += 1
+            method(thread, *arguments, **options)
 
         monkeypatch.setattr(kind, name, counting)
 
@@ -118,8 +118,17 @@ def test_a_question_about_an_event_wakes_only_its_holder(site, calls, fleet):
     assert len(calls["_poll"]) <= 1
 
 
+def finish(consumer):
+    deliveries = consumer.rest()
+    consumer.ack(deliveries)
+    return deliveries
+
+
 def test_a_short_delay_wakes_no_herd(site, calls, fleet):
     queue, consumers = fleet
+    site.broker().publish(queue, [message()], 0, 30)  # A lane's first claim cannot tell that nothing is left.
+    eventually(lambda: any(map(finish, consumers)))
+    settle(site.broker())
     for counts in calls.values():
         counts.clear()
     site.broker().publish(queue, [message()], 0.1, 30)

@@ -637,8 +637,7 @@ def test_a_channel_that_the_broker_closes_is_opened_again_and_others_go_on(
         await recorder.until(lambda: ("voided", queue) in recorder.events)
         hold.ack(of_queue)
         hold.ack(of_neighbour)
-        await recorder.until(lambda: len(recorder.deliveries) >= 5)
-        assert of_queue[1].message.id in [each.message.id for each in recorder.deliveries[4:]]
+        await recorder.until(lambda: of_queue[1].message.id in [each.message.id for each in recorder.deliveries[4:]])
         await burial
         assert recorder.events == [("voided", queue)]
 

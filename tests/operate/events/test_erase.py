@@ -203,7 +203,7 @@ def test_an_event_whose_attempt_fails_during_the_search_is_erased(
         browse, all_figures = its.browse, its.all_figures
 
         def with_consumer(queues):
-            return {name: structs.replace(each, consumers=1) for name, each in all_figures(queues).items()}
+            return {name: structs.replace(each, consumers=1, in_hand=1) for name, each in all_figures(queues).items()}
 
         def after_a_failure(queue, state, visit):
             if queue == "mails" and state is EventState.READY:

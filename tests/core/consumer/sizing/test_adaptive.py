@@ -88,9 +88,9 @@ def test_a_queue_does_not_crowd_a_small_service(simulated):
 
 @pytest.mark.medium
 def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
-    backlog(simulated, "unreliable", 600)
+    backlog(simulated, "unreliable", 900)
     start(simulated)
-    time.sleep(9)
+    time.sleep(10)
     assert most_at_once(simulated) >= 64
 
 

@@ -358,6 +358,7 @@ def test_it_waits_for_no_consume_that_goes_on(postroom: Room) -> None:
     publish("deposits", 1, "A")
     with locking("INSERT INTO postroom_inbox (queue, event_id, at) VALUES ('q', 'goes on', 5e9)"):
         postroom.drain()
+        clean_up()
         assert recorded() == [("deposits", "A")]
 
 
@@ -369,4 +370,5 @@ def test_it_waits_for_no_row(postroom: Room) -> None:
     publish("deposits", 1, "A")
     with locking("SELECT * FROM postroom_inbox WHERE event_id = '8-3' FOR UPDATE"):
         postroom.drain()
+        clean_up()
         assert recorded() == [("deposits", "A"), ("q", "8-3")]
