@@ -214,7 +214,7 @@ def call_of(postroom, monkeypatch, capsys):
     return lambda parameters: Call(parameters, postroom, monkeypatch, capsys)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 50))])
 def test_values_arrive_equal_and_of_the_same_type_on_every_way(call_of, seed):
     chance = random.Random(seed)
     leaves = LEAVES + chance.choice([OF_MSGSPEC, OF_PYDANTIC]) * 4
