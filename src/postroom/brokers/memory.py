@@ -33,7 +33,7 @@ from .finding import risk
 from .interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from .interface.dead_letters import SweepAction
 from .interface.inspection import Browsed, Figures, found_ready
-from .keyed import KeyedSubscription
+from .lines.subscription import KeyedSubscription
 from .memory_lines import MemoryLines, QueuedEvent, QueueView, StoredLines
 from .pending import Pending
 from .polling import PollingReader

@@ -9,11 +9,11 @@ from operator import attrgetter
 
 from msgspec import Struct
 
-from postroom.base.policy.line_rows import HEAD, Row
-from postroom.base.policy.lines import Arrival, Claimed, Taken
 from postroom.base.wire.message import Headers, Message
+from postroom.brokers.lines.rows import HEAD, Row
+from postroom.brokers.lines.tree import Arrival, Claimed, Taken
 
-from .keyed import LineStore, Standing
+from .lines.subscription import LineStore, Standing
 from .session import Delivery
 
 _versions = count(1)

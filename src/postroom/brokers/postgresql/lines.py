@@ -1,4 +1,4 @@
-"""The lines of a queue in PostgreSQL (see ``brokers/keyed.py``).
+"""The lines of a queue in PostgreSQL (see ``brokers/lines``).
 
 A round reads without a lock, and then writes in one statement that takes effect only if the head still has the
 version that was read. So a process that hangs in the middle of a round holds nobody up.
@@ -13,10 +13,10 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, msgpack
 
-from postroom.base.policy.line_rows import HEAD, Row
-from postroom.base.policy.lines import Arrival, Claimed, Taken
 from postroom.base.wire.message import Headers
-from postroom.brokers.keyed import Conflict, LineStore, Standing
+from postroom.brokers.lines.rows import HEAD, Row
+from postroom.brokers.lines.subscription import Conflict, LineStore, Standing
+from postroom.brokers.lines.tree import Arrival, Claimed, Taken
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import decoded

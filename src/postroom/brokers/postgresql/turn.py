@@ -22,7 +22,7 @@ from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.keyed import KeyedSubscription
+from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, KeyDemand
 from postroom.brokers.tables.claims import Lost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded

@@ -1,4 +1,4 @@
-"""The lines of a queue in SQLite (see ``brokers/keyed.py``). A round is one transaction, so there are no conflicts.
+"""The lines of a queue in SQLite (see ``brokers/lines``). A round is one transaction, so there are no conflicts.
 
 Filing changes no event: a cursor has the last urgent and the last ordinary number that was filed. SQLite reuses the
 highest number once its row is deleted, so two rows that are no events keep the numbers above the cursors.
@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from postroom.base.policy.line_rows import Row
-from postroom.base.policy.lines import Arrival, Claimed, Taken
 from postroom.base.wire.message import Headers
-from postroom.brokers.keyed import LineStore, Standing
+from postroom.brokers.lines.rows import Row
+from postroom.brokers.lines.subscription import LineStore, Standing
+from postroom.brokers.lines.tree import Arrival, Claimed, Taken
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import valid

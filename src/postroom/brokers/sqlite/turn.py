@@ -13,7 +13,7 @@ from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire.headers import KEY
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.keyed import KeyedSubscription
+from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, KeyDemand
 from postroom.brokers.tables.claims import LEASE, Lost, TableSubscription
 from postroom.brokers.tables.columns import encoded

@@ -11,7 +11,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.publishing import Refused
-from postroom.brokers.keyed import KeyedSubscription
+from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, KeyDemand, Listener, Session
 
 from .broker import TableBroker

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Generic
 
-from postroom.brokers.keyed import KeyedSubscription, LineStore
+from postroom.brokers.lines.subscription import KeyedSubscription, LineStore
 from postroom.errors import BrokerError
 
 from .claims import TableSubscription

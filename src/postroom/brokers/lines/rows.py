@@ -10,9 +10,8 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec import DecodeError, Struct, field, msgpack
 
+from postroom.base.policy.key_rules import QUEUE, Keep, KeyRules, LinePath, UniqueKey
 from postroom.base.wire.message import Headers
-
-from .key_rules import QUEUE, Keep, KeyRules, LinePath, UniqueKey
 
 FORMAT: Final = 1
 PAGE_SIZE: Final = 64

@@ -2,10 +2,11 @@
 
 import math
 
-from .key_rules import ORDER, QUEUE
-from .line_rows import Deferral, KeyState
-from .lines import Lines
-from .report import BusyKey, KeyBacklog, KeyWait
+from postroom.base.policy.key_rules import ORDER, QUEUE
+from postroom.base.policy.report import BusyKey, KeyBacklog, KeyWait
+
+from .rows import Deferral, KeyState
+from .tree import Lines
 
 
 def backlog_of(lines: Lines) -> KeyBacklog:

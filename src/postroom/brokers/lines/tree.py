@@ -25,11 +25,12 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
+from postroom.base.policy.key_rules import QUEUE, TENANT, KeyRules, LinePath, Uniqueness, unique_key
+from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
-from .key_rules import QUEUE, TENANT, KeyRules, LinePath, Uniqueness, unique_key
-from .line_rows import (
+from .rows import (
     FORMAT,
     HEAD,
     PAGE_SIZE,
@@ -46,7 +47,6 @@ from .line_rows import (
     RowCache,
     RowSource,
 )
-from .urgent import IN_A_ROW
 
 START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
 MAX_TIMERS: Final = 500  # that one call of ``wake`` handles

@@ -1,4 +1,4 @@
-"""A session's subscription to a queue whose events wait in lines (``base/policy/lines.py``).
+"""A session's subscription to a queue whose events wait in lines (``brokers/lines/tree.py``).
 
 Publishers only insert events. Any session files new events into the lines, releases those that it has settled, and
 takes further ones, all in one atomic *round*. The lines are derived from the events, so they are built again whenever
@@ -18,14 +18,14 @@ from typing import Final, TypeVar
 
 from msgspec import Struct, structs
 
-from postroom.base.policy.key_backlog import backlog_of
-from postroom.base.policy.line_rows import Row, decode_head
-from postroom.base.policy.lines import DUPLICATES, Arrival, Claimed, Lines, Taken
 from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
+from postroom.brokers.session import Delivery, KeyDemand
 
-from .session import Delivery, KeyDemand
+from .backlog import backlog_of
+from .rows import Row, decode_head
+from .tree import DUPLICATES, Arrival, Claimed, Lines, Taken
 
 E = TypeVar("E", Arrival, Claimed)
 

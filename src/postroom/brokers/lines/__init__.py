@@ -1,0 +1,1 @@
+"""Lines decide which events of a queue with keys, limits or priorities may start. README.md explains them."""
