@@ -227,31 +227,40 @@ class Queue(Route[P]):
     Give a key as the name of a field of the payload, or as a function of the payload. Its value is a string or an
     integer.
 
-    Args: name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
-    in ``.dead`` or ``.stream``. payload: A dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON
-    type. The default is the type in the worker's annotation, or else any JSON. max_attempts: An event becomes a dead
-    letter after this many failed attempts, including crashes. backoff: The longest delay before the first retry, as
-    seconds or a ``timedelta``. It doubles with each retry, up to an hour. The actual delay is random, between 0 and
-    this maximum. max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the
-    time limit counts only towards ``max_attempts``. max_bytes: A larger payload is refused by a publish, and buried
-    if another program has published it. The default is 1 MiB, and the maximum 16 MiB. version: The version of the
-    payload. An event without a version has version 1, and one with a newer version waits for newer code. upgrade:
-    ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is decoded. It is
-    required if ``version`` is above 1. order_by: A key. Events with the same key run one at a time, in the order of
-    their publishing. The later ones wait while a failed event is retried, for up to 10 minutes, or for as long as its
-    ``Retry`` says. It cannot be combined with ``unique_by``. limit: How many events may run at the same time, on all
-    machines together. rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s,
-    m, h, d). limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take
-    turns. fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It
-    cannot be combined with ``limit_by``. unique_by: A key. Of the waiting events with the same key, only one runs.
-    Without ``limit_by``, the key also applies to ``rate``, and to ``limit``, which is then 1 by default. keep: Which
-    event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a new event is
-    skipped while another waits, runs or awaits a retry. debounce: With ``unique_by``, the seconds without a new event
-    of its key after which an event runs. debounce_max: The most seconds for which new events can postpone that. The
-    default is 10 times ``debounce``. priorities: The events may have any ``priority``. A queue with a key or a limit
-    allows that anyway. search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the
-    history, as in ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
-    keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
+    Args:
+        name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
+            in ``.dead`` or ``.stream``.
+        payload: A dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON type. The default is the
+            type in the worker's annotation, or else any JSON.
+        max_attempts: An event becomes a dead letter after this many failed attempts, including crashes.
+        backoff: The longest delay before the first retry, as seconds or a ``timedelta``. It doubles with each retry,
+            up to an hour. The actual delay is random, between 0 and this maximum.
+        max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
+            counts only towards ``max_attempts``.
+        max_bytes: A larger payload is refused by a publish, and buried if another program has published it. The
+            default is 1 MiB, and the maximum 16 MiB.
+        version: The version of the payload. An event without a version has version 1, and one with a newer version
+            waits for newer code.
+        upgrade: ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is
+            decoded. It is required if ``version`` is above 1.
+        order_by: A key. Events with the same key run one at a time, in the order of their publishing. The later ones
+            wait while a failed event is retried, for up to 10 minutes, or for as long as its ``Retry`` says. It
+            cannot be combined with ``unique_by``.
+        limit: How many events may run at the same time, on all machines together.
+        rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
+        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
+        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
+            be combined with ``limit_by``.
+        unique_by: A key. Of the waiting events with the same key, only one runs. Without ``limit_by``, the key also
+            applies to ``rate``, and to ``limit``, which is then 1 by default.
+        keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
+            new event is skipped while another waits, runs or awaits a retry.
+        debounce: With ``unique_by``, the seconds without a new event of its key after which an event runs.
+        debounce_max: The most seconds for which new events can postpone that. The default is 10 times ``debounce``.
+        priorities: The events may have any ``priority``. A queue with a key or a limit allows that anyway.
+        search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the history, as in
+            ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
+        keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
 
     Raises:
         DeclarationError: The name or an option is invalid, or the queue is declared twice.
