@@ -4,8 +4,13 @@ import time
 
 from postroom.base.policy.failures import Origin
 from postroom.core.consumer.active_queues import ActiveQueues
+from postroom.core.consumer.gates.keyed import gate_for
 from postroom.core.consumer.queue_state import QueueState
 
 
 def queue_state(declaration, active=None):
-    return QueueState(declaration, active or ActiveQueues(), Origin(), time.monotonic())
+    return QueueState(declaration, active or ActiveQueues(), Origin(), time.monotonic(), local_gate)
+
+
+def local_gate(queue):
+    return gate_for(queue, False, queue.add, lambda: None)

@@ -11,7 +11,7 @@ from typing import Final
 from postroom.base.policy.blame import WITH_CONSUMER
 from postroom.base.policy.failures import Origin
 from postroom.base.policy.report import InHand, WorkerReport
-from postroom.base.policy.verdict import Moment, Reschedule, why_newer
+from postroom.base.policy.verdict import Moment, why_newer
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
@@ -23,8 +23,9 @@ from postroom.errors import BrokerError
 from .active_queues import ActiveQueues
 from .choice import require_support
 from .executors import Executors
+from .gates.gate import Gate
+from .gates.keyed import gate_for
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
-from .key_order import KeyOrder
 from .log import Log
 from .missed_ticks import MissedTicks
 from .orphans import OrphanReporter, Orphans
@@ -84,19 +85,15 @@ class Deliveries:
         origin = Origin(socket.gethostname(), os.getpid(), time.time())
         now = time.monotonic()
         for declaration in declarations:
-            if declaration.name not in self.queues:
-                self._add_queue(declaration, origin, now)
-                continue
-            queue = self.queues[declaration.name]
-            if declaration.throttle is not None and queue.throttling is not None:
-                queue.throttling.change(declaration.throttle)
+            if declaration.name in self.queues:
+                self.queues[declaration.name].gate.change(declaration)
+            else:
+                self.queues[declaration.name] = QueueState(declaration, self.active, origin, now, self._gate_for)
         for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):
             self.unsubscribe(self.queues[name])
 
-    def _add_queue(self, declaration: QueueDeclaration, origin: Origin, now: float) -> None:
-        order = KeyOrder(self._turn, lambda: self.adapt(queue)) if declaration.ordered else None
-        has_lines = self._broker.keeps_lines and declaration.keys is not None
-        queue = self.queues[declaration.name] = QueueState(declaration, self.active, origin, now, order, has_lines)
+    def _gate_for(self, queue: QueueState) -> Gate:
+        return gate_for(queue, self._broker.keeps_lines, self._turn, lambda: self.adapt(queue))
 
     def subscribe(self, queue: QueueState, executors: int) -> None:
         """Subscribes to the queue, which so many ``executors`` can serve."""
@@ -127,28 +124,30 @@ class Deliveries:
         if not queue.executors or queue in self.yielded:
             return
         wanted, had = queue.wanted(), queue.prefetch
-        demand = queue.wanted_demand()
+        gate = queue.gate
+        demand = gate.wanted_demand()
         needed = queue.slots + len(queue.orphans) + queue.with_old_code  # or a slot would stay idle
-        exact = (queue.order is not None and not queue.has_lines) or (had or 0) < min(wanted, needed)
+        exact = gate.needs_exact_prefetch or (had or 0) < min(wanted, needed)
         is_worth_it = had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had)
-        if not is_worth_it and not (queue.has_lines and demand != queue.demand):
+        if not is_worth_it and (demand is None or not gate.must_announce(demand)):
             return
-        queue.prefetch, queue.demand = wanted, demand
+        queue.prefetch = wanted
+        gate.demand = demand
         self.session.subscribe(queue.name, wanted, demand, beyond=queue.urgent_beyond)
-        has_shrunk = not queue.has_lines or wanted <= (had or 0) // 2  # followers exceed the prefetch anyway
-        if queue.waiting and has_shrunk and not queue.suspects.are_recent:  # each redelivery counts against an event
+        # Each redelivery counts against an event, so none is returned while there are suspects.
+        if queue.waiting and gate.may_have_surplus(wanted, had or 0) and not queue.suspects.are_recent:
             self.share(queue)
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
         """Starts a task that returns the events beyond the prefetch to the broker and calls ``recall``, if the queue
         has other consumers. A sole consumer keeps its events, because returned events would be delivered after newer
-        ones, unless they return to lines, where other tenants may be waiting."""
+        ones, unless they regain their position, behind other tenants that may be waiting."""
         if recall is not None or len(queue.waiting) > self._room(queue):
             self.settlement.tasks.start(self._share(queue, recall))
 
     async def _share(self, queue: QueueState, recall: Callable[[], None] | None) -> None:
         try:
-            shared = queue.has_lines or await self.session.shared(queue.name)
+            shared = queue.gate.returns_in_place or await self.session.shared(queue.name)
         except BrokerError:  # the session repairs and logs its connection itself
             return
         if shared:
@@ -214,12 +213,8 @@ class Deliveries:
             elif not delivery.named and queue.declaration.once and h.KEY not in delivery.message.headers:
                 # once=True deduplicates by id, so the event needs a stable one.
                 self.settlement.give_id(event)
-            elif queue.order is not None:
-                queue.order.arrived(event)
-            elif event.state is not InFlightState.WAITING or h.BURYING in delivery.message.headers:
-                self._turn(event)
             else:
-                self._admit(event, queue)
+                queue.gate.arrived(event)
         for name, events in doubtful.items():
             self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
 
@@ -266,13 +261,13 @@ class Deliveries:
         returns = 0 if blameless else self.in_flight.returns_by_others(event.delivery)
         often = returns >= SUSPECT_RETURNS
         # An ordered event is never replaced by a marked copy, which would lose its position.
-        keeps_place = queue.order_of(event) is not None
+        keeps_place = queue.gate.keeps_place(event)
         if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
             self.settlement.crashed(event, WITH_CONSUMER)
         elif (
             h.marked(headers)
             or queue.suspects.is_remembered(event)
-            or (keeps_place and often and (queue.has_lines or h.HELD not in headers))
+            or (keeps_place and often and (queue.gate.stores_retries or h.HELD not in headers))
         ):
             queue.run_alone(event)
         elif often and not keeps_place:
@@ -294,19 +289,17 @@ class Deliveries:
             queue.after_outage = False
         if queue.declaration.schedule is not None and self.missed_ticks.drop_if_replaced(event, queue):
             return
-        jobs, throttle = queue.declaration.jobs, queue.declaration.throttle
+        jobs = queue.declaration.jobs
         # In an executor such an event would count as a start, and delay the other jobs.
-        if jobs and throttle and throttle.interval and (why := _why_newer(event, jobs)):
+        if jobs and queue.gate.has_rate and (why := _why_newer(event, jobs)):
             self.settlement.needs_newer_code(event, why)
             return
         intervals = queue.declaration.policy.start_intervals
         if intervals and (delay := self._too_early(event, intervals)):
             self.settlement.postpone(event, delay)
             return
-        if queue.throttling is None or not queue.throttling.throttle.unique:
-            queue.add(event)
-        elif (other := queue.waiting.add_unique(event)) is not None:
-            self.settlement.replaced(other)
+        if (duplicate := queue.gate.add(event)) is not None:
+            self.settlement.replaced(duplicate)
         if not self._fed:
             asyncio.get_running_loop().call_soon(self._feed)
         self._fed[queue.name] = queue
@@ -323,10 +316,8 @@ class Deliveries:
     def _feed(self) -> None:
         fed, self._fed = self._fed, {}
         for queue in fed.values():
-            if queue.throttling is not None and not queue.has_lines:
-                for event, delay in queue.throttling.to_postpone(queue.waiting, queue.timing.mean, queue.slots):
-                    queue.remove(event)
-                    self.settlement.postpone(event, delay)
+            for event, delay in queue.gate.take_postponed():
+                self.settlement.postpone(event, delay)
         for feed in dict.fromkeys(queue.feed for queue in fed.values()):  # the queues of a pool share one
             feed()
 
@@ -345,7 +336,7 @@ class Deliveries:
             self._clear(queue)
         stop_at = max(self.session.exclusive_until - STOP_AHEAD, time.monotonic() + STOP_AHEAD)
         for event in self.in_flight.running():
-            if event.held and self.queues[event.delivery.queue].is_exclusive(event):
+            if event.held and self.queues[event.delivery.queue].gate.is_exclusive(event):
                 event.stop_at = stop_at
         self.in_flight.take_back()
 
@@ -371,13 +362,8 @@ class Deliveries:
         self._reporter.start()
 
     def _clear(self, queue: QueueState) -> None:
-        """Forgets the queue's waiting events, because the broker will redeliver them, and sets ``after_outage``. An
-        ordered event that awaits a retry keeps its headers for the redelivery."""
+        """Forgets the queue's waiting events, because the broker will redeliver them, and sets ``after_outage``."""
         queue.after_outage = True
-        for event in [] if queue.order is None else queue.order.retrying:
-            headers = event.delivery.message.headers
-            if h.HELD in headers or h.NEWER_SINCE in headers:  # so that its attempts and its wait are not forgotten
-                event.state, event.verdict = InFlightState.SETTLED, Reschedule(headers, 0.0)
         queue.clear()
 
     def regained(self) -> None:

@@ -190,7 +190,8 @@ class Dispatcher:
         not due yet, schedules another try."""
         best = max(reversed(offers), key=attrgetter("merit"))  # the async workers are in the first executor
         # A few events are spread over the executors, so that none is idle while another has several.
-        events, due = queue.next(min(best.room, math.ceil(len(queue.waiting) / len(offers))), self._with_executors)
+        most = min(best.room, math.ceil(len(queue.waiting) / len(offers)))
+        events, due = queue.gate.take(most, self._with_executors)
         if not events:
             if due is not None:
                 self._later(queue, due)
@@ -203,7 +204,7 @@ class Dispatcher:
         self._size.count_slots()
         return True
 
-    def _with_executors(self, queue: QueueState) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
+    def _with_executors(self, queue: str) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
         """Returns the queue's events that executors hold, and those of them that have not started."""
-        events = self._executors.events(queue.name)
+        events = self._executors.events(queue)
         return events, filter(self._executors.has_not_started, events)

@@ -487,8 +487,8 @@ class ExecutorPool:
             for event in events:
                 event.noted = True
             self._settlement.tasks.start(self._send_noted(executor, events, work))
-        if saved_up := queue.withdraw_saved_up(events[0]):
-            self._settlement.give_back(saved_up)
+        if saved_up := queue.gate.saved_up(events[0]):
+            self._settlement.give_back(queue.withdraw(saved_up.__contains__))
         self._check_soon()
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)

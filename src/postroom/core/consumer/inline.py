@@ -150,7 +150,7 @@ class InlineConsumer:
         """Removes and returns the queue's next event or batch, or an empty list if none may start now."""
         if queue.suspects.groups:
             return queue.suspects.groups.popleft()
-        events, due = queue.next(1, lambda _: ((), ())) if queue.waiting else ([], None)
+        events, due = queue.gate.take(1, lambda _: ((), ())) if queue.waiting else ([], None)
         if due is not None:
             self._loop.call_later(max(0.001, due), self._changed.set)
         return events

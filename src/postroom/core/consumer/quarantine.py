@@ -117,11 +117,8 @@ class Quarantine:
         self._deliveries.adapt(queue)
         delay = random.uniform(0.1, MAX_POSTPONE)
         self._settlement.expect_back(delay)
-        order = queue.order_of(event)
-        if order is None:
+        if not queue.gate.delay_here(event, delay):
             self._settlement.mark_suspect(event, delay)
-        else:
-            order.delay(event, delay)
 
     def _is_free(self) -> bool:
         """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
@@ -158,8 +155,7 @@ class Quarantine:
         elif queue is not None:
             events = queue.suspects.groups.popleft()
             queue.suspects.forget(events[0])
-            if queue.throttling is not None:
-                queue.throttling.started(events[0])
+            queue.gate.started_alone(events[0])
             self._deliveries.log.runs_alone([event.delivery for event in events])
             self._pool.run(executor, queue, events)
         else:
@@ -177,10 +173,7 @@ class Quarantine:
 
     def _has_room(self, queue: QueueState) -> bool:
         """Returns whether the queue's limits let its next suspect run."""
-        if queue.throttling is None:
-            return True
-        (event,) = queue.suspects.groups[0]  # a queue with limits has no batches
-        return queue.throttling.has_room(event, self._executors.events(queue.name))
+        return queue.gate.has_room_for(queue.suspects.groups[0], self._executors.events(queue.name))
 
     def open(self) -> None:
         """Starts the quarantine executor, unless it exists or awaits a restart, or the pool is stopping."""

@@ -1,40 +1,31 @@
-"""A consumer's local state for one queue: the waiting events, their order, and the prefetch."""
+"""A consumer's local state for one queue: the waiting events, its gate, and the prefetch."""
 
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
-from itertools import chain
 from typing import Final
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.failures import Failures, Origin
 from postroom.base.policy.report import Bottleneck
 from postroom.base.wire import headers as h
-from postroom.brokers.session import KeyDemand
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 
 from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
+from .gates.gate import Gate
 from .in_flight import InFlightEvent
-from .key_order import KeyOrder
-from .rate_limits import RateLimits
 from .suspects import Suspects
 from .timing import Timing
 from .waiting_events import WaitingEvents
 
-MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
 MAX_PREFETCH_WITH_SUSPECTS: Final = 20
 LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long
 
 
-WithExecutors = Callable[["QueueState"], tuple[Iterable[InFlightEvent], Iterable[InFlightEvent]]]
-"""Returns the events of a queue that executors have, and those of them that have not started."""
-
-
 class QueueState:
     """The local state of one queue. It outlives executors: a reload replaces only ``declaration``. The consumer
-    ``origin`` has served it from the monotonic time ``since``.
+    ``origin`` has served it from the monotonic time ``since``. ``gate_for`` returns its gate.
 
     A redelivered event may have killed its previous consumer. Two flags rule that out: ``after_outage`` is set from a
     broker outage until the first new event, and ``outlasts`` if events run longer than the broker allows.
@@ -46,13 +37,10 @@ class QueueState:
         active: "ActiveQueues[QueueState]",
         origin: Origin,
         since: float,
-        order: KeyOrder | None = None,
-        has_lines: bool = False,
+        gate_for: Callable[["QueueState"], Gate],
     ) -> None:
         self.active = active
         self.declaration = declaration
-        self.has_lines = has_lines  # the broker decides which events may start
-        self.demand: KeyDemand | None = None  # of the subscription
         self.name = declaration.name
         self.waiting = WaitingEvents(partial(active.add_with_waiting, self))
         self.suspects = Suspects()
@@ -70,14 +58,13 @@ class QueueState:
         self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
         self.cannot_start = ""  # why no executor can start, as last logged
         self.prefetch: int | None = None  # None while unsubscribed
-        self.order = order  # only with ``order_by``
-        self.throttling = None if declaration.throttle is None else RateLimits(declaration.throttle)
         self.bottleneck = Bottleneck.DECLARED
         self.paused = False
         self.after_outage = False
         self.outlasts = False
         self.failures = Failures(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
+        self.gate = gate_for(self)
 
     def attach(self, feed: Callable[[], None], run_alone: Callable[[InFlightEvent], None] | None = None) -> None:
         """Sets the callbacks that run the queue's events, which change at a reload. ``feed`` starts waiting events.
@@ -109,22 +96,6 @@ class QueueState:
         long_limit = self.timing.had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
         return long_limit or (self.timing.tally.mean or 0.0) >= LONG_EVENT
 
-    def order_of(self, event: InFlightEvent) -> KeyOrder | None:
-        """Returns the queue's ``KeyOrder``, or None if the queue is unordered or the event has no key."""
-        return self.order if h.KEY in event.delivery.message.headers else None
-
-    def is_exclusive(self, event: InFlightEvent) -> bool:
-        """Returns whether ``order_by`` or ``limit`` forbids other consumers to run the event's key while it runs."""
-        rules = self.declaration.keys
-        if rules is None or not rules.is_exclusive:
-            return False
-        return self.order_of(event) is not None or rules.throttle is not None or bool(rules.unique)
-
-    def retries_in_lines(self, event: InFlightEvent) -> bool:
-        """Returns whether the broker keeps the event first in its line while it awaits a retry."""
-        rules = self.declaration.keys
-        return self.has_lines and rules is not None and rules.retries_in_place(event.delivery.message.headers)
-
     # The events that wait
 
     def add(self, event: InFlightEvent) -> None:
@@ -143,44 +114,17 @@ class QueueState:
         self.suspects.is_expected = True
         self.active.add_with_suspects(self)
 
-    def next(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
-        """Removes and returns the next events for an executor with room for ``most``: only one if the queue has
-        limits, and a batch for a batch worker. If none may start yet, the second value is the seconds until it is
-        worth trying again, or None if running events must finish first."""
-        if self.throttling is not None:
-            running, unstarted = with_executors(self)
-            # Suspects count as running, so that there will be room for them.
-            event = self.throttling.start_next(self.waiting, chain(running, *self.suspects.groups), unstarted)
-            if event is None:
-                return [], self.throttling.due_in(self.waiting)
-            self.waiting.take_out_of_turn(event)
-            return [event], None
-        if self.is_batch:
-            most = self.declaration.batch_size
-            due = self.waiting.since + self.declaration.batch_seconds - time.monotonic()
-            if len(self.waiting) < most and due > 0:
-                return [], due
-        return self.waiting.take(most), None
-
     def withdraw(self, which: Callable[[InFlightEvent], bool] = lambda _: True) -> list[InFlightEvent]:
         """Removes and returns the events that ``which`` selects and that have not started. With ``order_by``, it must
         select all events of a key or none."""
         gone = self.suspects.withdraw(which) + self.waiting.withdraw(which)
         gone += [event for event in self.orphans if which(event)]
         self.orphans = {event: seen for event, seen in self.orphans.items() if not which(event)}
-        return gone if self.order is None else self.order.withdraw(gone, which)
-
-    def withdraw_saved_up(self, started: InFlightEvent) -> list[InFlightEvent]:
-        """Removes and returns the waiting events that would exceed the rate of all consumers after this start."""
-        if self.throttling is None or not self.has_lines:
-            return []
-        saved_up = self.throttling.saved_up(started, self.waiting)
-        return self.withdraw(saved_up.__contains__) if saved_up else []
+        return self.gate.withdraw(gone, which)
 
     def remove(self, event: InFlightEvent) -> None:
         """Removes the event from wherever it waits."""
-        if self.order is not None:
-            self.order.remove(event)
+        self.gate.remove(event)
         self.waiting.discard(event)
         self.suspects.withdraw(lambda suspect: suspect is event)
 
@@ -188,17 +132,15 @@ class QueueState:
         self.waiting.withdraw(lambda _: True)
         self.suspects.groups.clear()
         self.orphans.clear()
-        if self.order is not None:
-            self.order.clear()
+        self.gate.clear()
 
     def excess(self, most: int) -> list[InFlightEvent]:
         """Removes and returns the waiting events beyond the first ``most``, with the later events of their ordered
-        keys. Without lines, a queue with keys returns none, because no other consumer may run them."""
-        if len(self.waiting) <= most or (self.declaration.keys is not None and not self.has_lines):
+        keys. Returns none if no other consumer may run them."""
+        if len(self.waiting) <= most or self.gate.owns_keys:
             return []
         events = self.waiting.take_beyond(most)
-        leaders = set(events)
-        return events if self.order is None else self.order.withdraw(events, leaders.__contains__)
+        return self.gate.withdraw(events, set(events).__contains__)
 
     # Prefetch
 
@@ -210,8 +152,7 @@ class QueueState:
             # A second batch is sent ahead only if batches are so short that waiting for the next one would matter.
             ahead = size if self.timing.mean is not None and self.timing.mean * size < prefetch.AHEAD_SECONDS else 0
             return size if load <= ahead else 0
-        # What is sent ahead would count as running for the limits, and a later tick could not replace it.
-        if self.throttling is not None or self.skips_ticks:
+        if not self.gate.sends_ahead or self.skips_ticks:  # a later tick could not replace one that was sent ahead
             return slots - load
         if self.declaration.policy.records_starts:
             most = slots + prefetch.recorded_ahead(self.timing.mean, slots, self.timing.note_seconds)
@@ -227,39 +168,11 @@ class QueueState:
         slots = self.slots * (self.declaration.batch_size if self.is_batch else 1)
         return slots if (self.prefetch or 0) > slots else int(self.has_reserve)
 
-    def wanted_demand(self) -> KeyDemand | None:
-        """Returns how to take the queue's events from the broker, or None if it has no keys."""
-        declared = self.declaration
-        if declared.keys is None:
-            return None
-        if self.suspects.are_recent:
-            return KeyDemand(declared.keys, self.slots)
-        if declared.prefetch is not None:
-            return KeyDemand(declared.keys, self.slots, declared.prefetch, is_strict=True)
-        followers = prefetch.followers(self.timing.mean)
-        known = 0 if self.demand is None else self.demand.followers
-        return KeyDemand(declared.keys, self.slots, known if known // 2 < followers < 2 * known else followers)
-
     def wanted(self) -> int:
         """Returns the prefetch to request from the broker."""
-        declared, slots = self.declaration, self.slots
-        # An ordered event that awaits a retry is unacknowledged, and must not keep other keys from being delivered.
-        retrying = 0 if self.order is None else min(len(self.order.retrying), MAX_RETRYING)
-        if declared.prefetch is not None:
-            wanted = declared.prefetch + retrying
-        elif self.has_lines:
-            # What waits here is ahead of other tenants and priorities, and would use up a rate before it starts.
-            has_rate = declared.throttle is not None and declared.throttle.interval > 0
-            ahead = 0 if has_rate else min(prefetch.MAX_HELD, 2 * prefetch.ahead(self.timing.mean, slots))
-            wanted = slots + ahead + len(self.orphans)
-        elif self.throttling is not None:
-            wanted = self.throttling.prefetch(slots)
-        elif self.is_batch:
-            wanted = min(20_000, declared.batch_size * (slots + 1))
-        elif self.order is not None:
-            # A consumer that holds an event holds its key. So hold few, and leave keys for others.
-            wanted = slots + prefetch.ahead(self.timing.mean) + retrying
+        if self.declaration.prefetch is None:
+            wanted = self.gate.prefetch(len(self.orphans))
         else:
-            wanted = prefetch.held(self.timing.mean, slots) + len(self.orphans)
+            wanted = self.declaration.prefetch + self.gate.room_for_retries()
         wanted += self.with_old_code
         return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.suspects.are_recent else wanted

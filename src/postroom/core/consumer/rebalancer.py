@@ -74,10 +74,10 @@ class Rebalancer:
 
     def _yield_if_full(self, queue: QueueState) -> None:
         """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
-        queue with keys and no lines stays while one of its events runs, because no other consumer could take over
+        queue whose gate owns its keys stays while one of its events runs, because no other consumer could take over
         that key."""
         is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
-        if is_waiting and queue.declaration.keys is not None and not queue.has_lines:
+        if is_waiting and queue.gate.owns_keys:
             is_waiting = not self._size.held(queue)
         now = time.monotonic()
         has_yielded = queue in self._deliveries.yielded

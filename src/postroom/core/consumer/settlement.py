@@ -27,8 +27,8 @@ from postroom.core.executor.protocol import Done, Failed
 from postroom.core.history.attempt import CUT_OFF
 from postroom.errors import PostroomError
 
+from .gates.gate import Gate
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
-from .key_order import KeyOrder
 from .log import Log, duration, name
 from .queue_state import QueueState
 
@@ -138,6 +138,7 @@ class Settlement:
     def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
         """Acknowledges events of one queue, and lets the next events of their keys run. An event whose delivery is
         invalid is acknowledged when it is redelivered."""
+        gate = self._queues[events[0].delivery.queue].gate
         held = [event.delivery for event in events if event.held]
         if held:
             self._session.ack(held)
@@ -147,10 +148,8 @@ class Settlement:
             for event in events:
                 if not event.held:
                     self._keep(event, Ack())
-        if self._queues[events[0].delivery.queue].order is not None:
-            for event in events:
-                if event.held and (order := self._order_of(event)) is not None:
-                    order.left(event)
+            events = [event for event in events if event.held]
+        gate.finished(events)
 
     def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
         """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
@@ -361,18 +360,16 @@ class Settlement:
         self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
 
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
-        """Returns unstarted events to the broker. An unordered suspect is marked, so that any consumer isolates it.
-        An event whose start may have been recorded is replaced by a copy."""
+        """Returns unstarted events to the broker. A suspect that need not keep its place is marked, so that any
+        consumer isolates it. An event whose start may have been recorded is replaced by a copy."""
         plain = []
         for event in events:
-            order = self._order_of(event)
-            if order is not None:
-                order.withdrawn(event)
             queue = self._queues[event.delivery.queue]
+            queue.gate.returned(event)
             suspected = queue.suspects.is_remembered(event) or h.marked(event.delivery.message.headers)
             if event.noted:  # a copy has no record of a start
                 self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
-            elif order is None and suspected and not queue.declaration.policy.records_starts:
+            elif suspected and not queue.gate.keeps_place(event) and not queue.declaration.policy.records_starts:
                 self.mark_suspect(event)
             else:
                 plain.append(event)
@@ -405,7 +402,6 @@ class Settlement:
         verdict = event.verdict
         if verdict is None:  # it was redelivered during ``_record_ending``
             return
-        order = self._order_of(event)
         if not event.held:
             self._keep(event, verdict)
         elif isinstance(verdict, Bury) and h.UNRECORDED in verdict.headers:
@@ -413,11 +409,10 @@ class Settlement:
             self.tasks.start(self._record_ending(event, verdict))
         elif isinstance(verdict, Ack):
             self._acknowledge([event])
-        elif order is not None and isinstance(verdict, Reschedule) and not self._retries_in_lines(event):
+        elif isinstance(verdict, Reschedule) and self._gate_of(event).retry_here(event, verdict):
             # Store the attempts for the next consumer, if the broker can. That consumer gets its own 10 minutes.
             noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
             self.tasks.start(self._session.note(event.delivery, noted))
-            order.retry(event, verdict.headers, verdict.delay)
         else:
             self.tasks.start(self._replace(event, verdict))
 
@@ -465,20 +460,16 @@ class Settlement:
             return
         self._in_flight.acknowledged([event.delivery])
         self._in_flight.forget(event)
-        if (order := self._order_of(event)) is None:
-            return
+        gate = self._gate_of(event)
         if isinstance(verdict, Reschedule):  # its followers must wait for the retry, which any consumer may run
-            self.give_back(order.withdraw([], lambda leader: leader is event))
-        order.left(event)
+            self.give_back(gate.withdraw_followers(event))
+        gate.finished([event])
 
     def _with_due_time(self, event: InFlightEvent, verdict: Reschedule | Bury) -> Reschedule | Bury:
-        """Adds the time of a retry in place to the verdict's headers, which outlive the lines."""
-        if isinstance(verdict, Bury) or not self._retries_in_lines(event):
+        """Adds the time of a retry in place to the verdict's headers, so that any consumer can find it."""
+        if isinstance(verdict, Bury) or not self._gate_of(event).retries_in_broker(event):
             return verdict
         return Reschedule(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
-
-    def _retries_in_lines(self, event: InFlightEvent) -> bool:
-        return self._queues[event.delivery.queue].retries_in_lines(event)
 
     async def _replaced(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
         if isinstance(verdict, Reschedule):
@@ -578,17 +569,22 @@ class Settlement:
         while self.tasks.running and (left := deadline - time.monotonic()) > 0:  # a burial may start another task
             await self.tasks.wait(left)
 
-    def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
-        return self._queues[event.delivery.queue].order_of(event)
+    def _gate_of(self, event: InFlightEvent) -> Gate:
+        return self._queues[event.delivery.queue].gate
 
     def limits(self, event: InFlightEvent) -> Limits:
         declared = self._queues[event.delivery.queue].declaration
-        in_place, in_lines = self._order_of(event) is not None, self._queues[event.delivery.queue].has_lines
+        gate = self._gate_of(event)
         max_attempts, backoff = declared.max_attempts, declared.backoff
         if declared.jobs and (job := declared.jobs.get(h.name_of(event.delivery.message.headers))) is not None:
             max_attempts, backoff = job.max_attempts, job.backoff
         return Limits(
-            max_attempts, backoff, declared.max_crashes, in_place, declared.policy.handles_last_crash, in_lines
+            max_attempts,
+            backoff,
+            declared.max_crashes,
+            gate.keeps_place(event),
+            declared.policy.handles_last_crash,
+            gate.stores_retries,
         )
 
     def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:

@@ -14,7 +14,6 @@ from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import (
     MAX_RUNNING,
     ExecutorReport,
-    KeyBacklog,
     KeyShare,
     Occupant,
     Running,
@@ -154,12 +153,12 @@ class Status:
             )
         if wanted is None or self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
             return False
-        return not self._is_stalled(queue) if queue.throttling is None else queue.throttling.put_off == 0
+        return not queue.gate.has_postponed() and not self._is_stalled(queue)
 
     def _is_stalled(self, queue: QueueState) -> bool:
         """Returns whether prefetched events wait and none has ended since the last check, as in an occupied pool.
-        Events that may be waiting for their batch or their key do not count."""
-        if queue.is_batch or queue.order is not None or self._in_hand(queue) <= queue.slots:
+        Events that may be waiting for their batch or at the gate do not count."""
+        if queue.is_batch or queue.gate.delays_starts or self._in_hand(queue) <= queue.slots:
             return False
         return time.monotonic() - (queue.timing.tally.latest or queue.timing.tally.began) > CHECK_INTERVAL
 
@@ -175,10 +174,8 @@ class Status:
         tally, slots = queue.timing.tally, queue.slots
         running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
-        limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
         backlog = self._key_backlog(queue.name)
-        if limited is not None and limited.most is not None and backlog is not None and backlog.busiest:
-            limited = structs.replace(limited, most=max(limited.most, backlog.busiest[0].waiting))
+        limited = queue.gate.limited(backlog)
         if limited is not None and limited.at_once and limited.most is None:
             slots = min(slots, limited.at_once)
         return WorkerReport(
@@ -202,7 +199,7 @@ class Status:
             release=self.release,
             processes=pool,
             grace=self._executors.grace,
-            busiest=self._busiest(queue, backlog),
+            busiest=queue.gate.busiest(backlog),
             disks=self._disks,
             payloads=self._payloads(queue, {its.event for its in running}),
             history=self._log.history_progress(),
@@ -216,7 +213,7 @@ class Status:
 
     def _bottleneck(self, queue: QueueState, running: int) -> str:
         """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
-        if queue.order is not None or queue.throttling is not None or queue.is_batch:
+        if queue.gate.delays_starts or queue.is_batch:
             return queue.bottleneck if running >= queue.slots else ""
         return queue.bottleneck if self._in_hand(queue) >= queue.slots else ""
 
@@ -257,13 +254,6 @@ class Status:
             for each in messages
             if each.id in ids
         }
-
-    def _busiest(self, queue: QueueState, backlog: KeyBacklog | None) -> KeyShare | None:
-        if backlog is not None and backlog.busiest and backlog.busiest[0].key:
-            return KeyShare(backlog.busiest[0].key, backlog.busiest[0].waiting, backlog.waiting)
-        if queue.throttling is not None:
-            return busiest(queue.throttling.by_key(queue.waiting))
-        return None if queue.order is None else busiest(queue.order.by_key())
 
     def _problem(self, queue: QueueState, now: float) -> str:
         """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""

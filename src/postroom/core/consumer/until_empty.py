@@ -188,7 +188,8 @@ class UntilEmpty:
     async def _are_behind_retries(self, queue: QueueState, figures: Figures) -> bool:
         """Returns whether it is certain that all events which the broker counts as ready wait for the retry of an
         earlier event of their key: this is the only consumer, it has room, and the broker has nothing to give it."""
-        order = queue.order
-        if order is None or not order.retrying or figures.consumers > 1 or not self._broker.counts_exactly:
+        if figures.consumers > 1 or not self._broker.counts_exactly:
             return False
-        return order.by_key().total() < (queue.prefetch or 0) and not await self._deliveries.session.owed(queue.name)
+        if not queue.gate.awaits_retries_below(queue.prefetch or 0):
+            return False
+        return not await self._deliveries.session.owed(queue.name)

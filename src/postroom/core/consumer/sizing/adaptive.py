@@ -387,8 +387,7 @@ class AdaptiveSize(PoolSize):
 
     def _wanted_processes(self, profile: QueueProfile, in_use: list[ExecutorLoad]) -> int:
         queue = profile.queue
-        has_keys = queue.order is not None or queue.throttling is not None
-        startable = min(len(queue.waiting), 1) if has_keys or queue.is_batch else len(queue.waiting)
+        startable = min(len(queue.waiting), 1) if queue.gate.delays_starts or queue.is_batch else len(queue.waiting)
         startable = min(startable, self.bounds(queue).total - profile.held)
         if startable > 0 and not profile.is_exempt:
             startable = min(startable, self.free_for(queue))

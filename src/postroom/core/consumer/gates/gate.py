@@ -1,0 +1,191 @@
+"""The open gate, which also defines what the consumer may ask of any gate."""
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, Protocol
+
+from postroom.base.policy import prefetch
+from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
+from postroom.base.policy.verdict import Reschedule
+from postroom.brokers.session import KeyDemand
+from postroom.core.consumer.in_flight import InFlightEvent
+from postroom.core.consumer.suspects import Suspects
+from postroom.core.consumer.timing import Timing
+from postroom.core.consumer.waiting_events import WaitingEvents
+from postroom.core.executor.protocol import QueueDeclaration
+
+MAX_BATCH_PREFETCH: Final = 20_000
+
+WithExecutors = Callable[[str], tuple[Iterable[InFlightEvent], Iterable[InFlightEvent]]]
+"""Given a queue's name, returns its events that executors have, and those of them that have not started."""
+
+
+class GatedQueue(Protocol):
+    """The part of a ``QueueState`` that its gate uses."""
+
+    name: str
+    declaration: QueueDeclaration
+    waiting: WaitingEvents
+    suspects: Suspects
+    timing: Timing
+    slots: int
+
+    def add(self, event: InFlightEvent) -> None: ...
+
+
+class Gate:
+    """Lets every event start, in the order of delivery. It calls ``on_turn`` with an event when no earlier one keeps
+    it from being admitted, which is at once."""
+
+    delays_starts = False
+    """Whether an event may have to wait although a slot is free."""
+    sends_ahead = True
+    """Whether an executor may get more events than it can run at a time."""
+    has_rate = False
+    """Whether each start delays later ones."""
+    owns_keys = False
+    """Whether no other consumer can run the events of a key while this one holds any of them."""
+    stores_retries = False
+    """Whether the broker stores the retry of an event that keeps its place, so that this consumer need not hold
+    it."""
+    returns_in_place = False
+    """Whether an event that is returned to the broker regains its position there."""
+    needs_exact_prefetch = False
+    """Whether the broker must learn of every change of the prefetch, however small."""
+
+    def __init__(self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None]) -> None:
+        self.demand: KeyDemand | None = None  # of the subscription
+        self._queue = queue
+        self._on_turn = on_turn
+
+    def change(self, declaration: QueueDeclaration) -> None:
+        """Applies the options of a reload."""
+
+    # Arrivals
+
+    def arrived(self, event: InFlightEvent) -> None:
+        """Takes a delivered event, and calls ``on_turn`` with it now or later."""
+        self._on_turn(event)
+
+    def add(self, event: InFlightEvent) -> InFlightEvent | None:
+        """Has an admitted event wait for an executor. Returns the event that is now a duplicate, if there is one."""
+        self._queue.add(event)
+        return None
+
+    def take_postponed(self) -> list[tuple[InFlightEvent, float]]:
+        """Removes and returns the waiting events that should rather wait in the broker, each with its delay."""
+        return []
+
+    # Starts
+
+    def take(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
+        """Removes and returns the next events for an executor with room for ``most``, or a batch for a batch worker.
+        If none may start yet, the second value is the seconds until it is worth trying again, or None if running
+        events must finish first."""
+        waiting = self._queue.waiting
+        declared = self._queue.declaration
+        if declared.kind.is_batch:
+            most = declared.batch_size
+            due = waiting.since + declared.batch_seconds - time.monotonic()
+            if len(waiting) < most and due > 0:
+                return [], due
+        return waiting.take(most), None
+
+    def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:
+        """Returns the waiting events that would exceed the rate of all consumers after this start, if any."""
+        return None
+
+    def has_room_for(self, suspects: Sequence[InFlightEvent], with_executors: Iterable[InFlightEvent]) -> bool:
+        """Returns whether these suspects may start in isolation, beside the events that executors hold."""
+        return True
+
+    def started_alone(self, suspect: InFlightEvent) -> None:
+        """Counts the start of a suspect, which has not passed ``take``."""
+
+    def is_exclusive(self, event: InFlightEvent) -> bool:
+        """Returns whether other consumers must not run the event's key while it runs."""
+        return False
+
+    # Retries and endings
+
+    def keeps_place(self, event: InFlightEvent) -> bool:
+        """Returns whether later events wait for this one. It is then never replaced by a copy behind them."""
+        return False
+
+    def retries_in_broker(self, event: InFlightEvent) -> bool:
+        """Returns whether the broker keeps the event first among those of its key while it awaits a retry."""
+        return False
+
+    def retry_here(self, event: InFlightEvent, verdict: Reschedule) -> bool:
+        """Holds the event in this consumer until its retry, if only that keeps its place. Returns whether it does."""
+        return False
+
+    def delay_here(self, event: InFlightEvent, seconds: float) -> bool:
+        """Gives an unstarted event another turn in ``seconds``, if it keeps its place. Returns whether it does."""
+        return False
+
+    def withdraw_followers(self, event: InFlightEvent) -> list[InFlightEvent]:
+        """Removes and returns the events that wait behind this one."""
+        return []
+
+    def finished(self, events: Iterable[InFlightEvent]) -> None:
+        """Lets the events run that have waited for these, which the broker has deleted or replaced."""
+
+    def returned(self, event: InFlightEvent) -> None:
+        """Forgets an event that goes back to the broker, without letting the next one of its key run."""
+
+    # Taking events out
+
+    def withdraw(self, gone: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Returns ``gone``, the admitted events that ``which`` has selected, together with the selected events that
+        the gate still holds. It forgets them all."""
+        return gone
+
+    def remove(self, event: InFlightEvent) -> None:
+        """Takes out an unstarted event that is about to be settled."""
+
+    def clear(self) -> None:
+        """Forgets all events, because the broker will redeliver them."""
+
+    # Prefetch
+
+    def prefetch(self, undecided: int) -> int:
+        """Returns the prefetch for a queue that declares none. Its recovery holds ``undecided`` events."""
+        queue = self._queue
+        if queue.declaration.kind.is_batch:
+            return min(MAX_BATCH_PREFETCH, queue.declaration.batch_size * (queue.slots + 1))
+        return prefetch.held(queue.timing.mean, queue.slots) + undecided
+
+    def room_for_retries(self) -> int:
+        """Returns how many events to fetch in addition, because as many await a retry in this consumer."""
+        return 0
+
+    def wanted_demand(self) -> KeyDemand | None:
+        """Returns how to take the queue's events from the broker, or None if it has no keys."""
+        return None
+
+    def must_announce(self, demand: KeyDemand) -> bool:
+        """Returns whether the broker must learn of this demand, even if the prefetch stays."""
+        return False
+
+    def may_have_surplus(self, wanted: int, had: int) -> bool:
+        """Returns whether to offer events to other consumers when the prefetch changes from ``had`` to ``wanted``."""
+        return True
+
+    # Reports
+
+    def has_postponed(self) -> bool:
+        """Returns whether events from ``take_postponed`` have yet to come back."""
+        return False
+
+    def awaits_retries_below(self, prefetch: int) -> bool:
+        """Returns whether events await a retry in this consumer, and the gate holds fewer than ``prefetch``."""
+        return False
+
+    def limited(self, backlog: KeyBacklog | None) -> Limited | None:
+        """Returns the state of the queue's limit and rate, if it has any."""
+        return None
+
+    def busiest(self, backlog: KeyBacklog | None) -> KeyShare | None:
+        """Returns the key with the most waiting events."""
+        return None

@@ -1,0 +1,255 @@
+"""The gates of queues with keyed options. Both keep ``order_by`` with a ``KeyOrder``, and ``limit`` and ``rate`` with
+``RateLimits``. They differ in how much the broker has decided before it delivers an event."""
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from typing import Final
+
+from msgspec import structs
+
+from postroom.base.policy import prefetch
+from postroom.base.policy.report import KeyBacklog, KeyShare, Limited, busiest
+from postroom.base.policy.verdict import Reschedule
+from postroom.base.wire import headers as h
+from postroom.brokers.session import KeyDemand
+from postroom.core.consumer.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.key_order import KeyOrder
+from postroom.core.consumer.rate_limits import RateLimits
+from postroom.core.executor.protocol import QueueDeclaration
+
+from .gate import Gate, GatedQueue, WithExecutors
+
+MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
+
+
+def gate_for(
+    queue: GatedQueue, keeps_lines: bool, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
+) -> Gate:
+    """Returns the gate that fits the queue's options, and whether its broker ``keeps_lines``."""
+    if queue.declaration.keys is None:
+        return Gate(queue, on_turn)
+    if keeps_lines:
+        return BrokerLines(queue, on_turn, on_retrying)
+    return LocalKeys(queue, on_turn, on_retrying)
+
+
+class KeyedGate(Gate):
+    """Enforces the order and the limits among the events that this consumer holds. It calls ``on_retrying`` when the
+    number of events that await a retry here changes."""
+
+    def __init__(
+        self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
+    ) -> None:
+        super().__init__(queue, on_turn)
+        throttle = queue.declaration.throttle
+        self._order = KeyOrder(on_turn, on_retrying) if queue.declaration.ordered else None
+        self._limits = None if throttle is None else RateLimits(throttle)
+        self.delays_starts = self._order is not None or self._limits is not None
+        self.sends_ahead = self._limits is None  # what is sent ahead would count as running
+        self.has_rate = throttle is not None and throttle.interval > 0
+
+    def change(self, declaration: QueueDeclaration) -> None:
+        if declaration.throttle is not None and self._limits is not None:
+            self._limits.change(declaration.throttle)
+            self.has_rate = declaration.throttle.interval > 0
+
+    def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
+        """Returns None if the queue is unordered, or the event has no key."""
+        return self._order if h.KEY in event.delivery.message.headers else None
+
+    # Arrivals
+
+    def arrived(self, event: InFlightEvent) -> None:
+        if self._order is None:
+            self._on_turn(event)
+        else:
+            self._order.arrived(event)
+
+    def add(self, event: InFlightEvent) -> InFlightEvent | None:
+        if self._limits is not None and self._limits.throttle.unique:
+            return self._queue.waiting.add_unique(event)
+        return super().add(event)
+
+    # Starts
+
+    def take(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
+        """With limits, it returns one event at most."""
+        if self._limits is None:
+            return super().take(most, with_executors)
+        queue = self._queue
+        running, unstarted = with_executors(queue.name)
+        # Suspects count as running, so that there will be room for them.
+        event = self._limits.start_next(queue.waiting, chain(running, *queue.suspects.groups), unstarted)
+        if event is None:
+            return [], self._limits.due_in(queue.waiting)
+        queue.waiting.take_out_of_turn(event)
+        return [event], None
+
+    def has_room_for(self, suspects: Sequence[InFlightEvent], with_executors: Iterable[InFlightEvent]) -> bool:
+        if self._limits is None:
+            return True
+        (suspect,) = suspects  # a queue with limits has no batches
+        return self._limits.has_room(suspect, with_executors)
+
+    def started_alone(self, suspect: InFlightEvent) -> None:
+        if self._limits is not None:
+            self._limits.started(suspect)
+
+    def is_exclusive(self, event: InFlightEvent) -> bool:
+        rules = self._queue.declaration.keys
+        if rules is None or not rules.is_exclusive:
+            return False
+        return self.keeps_place(event) or rules.throttle is not None or bool(rules.unique)
+
+    # Retries and endings
+
+    def keeps_place(self, event: InFlightEvent) -> bool:
+        return self._order_of(event) is not None
+
+    def retry_here(self, event: InFlightEvent, verdict: Reschedule) -> bool:
+        order = self._order_of(event)
+        if order is None or self.retries_in_broker(event):
+            return False
+        order.retry(event, verdict.headers, verdict.delay)
+        return True
+
+    def delay_here(self, event: InFlightEvent, seconds: float) -> bool:
+        order = self._order_of(event)
+        if order is None:
+            return False
+        order.delay(event, seconds)
+        return True
+
+    def withdraw_followers(self, event: InFlightEvent) -> list[InFlightEvent]:
+        order = self._order_of(event)
+        return [] if order is None else order.withdraw([], lambda leader: leader is event)
+
+    def finished(self, events: Iterable[InFlightEvent]) -> None:
+        if self._order is not None:
+            for event in events:
+                self._order.left(event)
+
+    def returned(self, event: InFlightEvent) -> None:
+        if self._order is not None:
+            self._order.withdrawn(event)
+
+    # Taking events out
+
+    def withdraw(self, gone: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        return gone if self._order is None else self._order.withdraw(gone, which)
+
+    def remove(self, event: InFlightEvent) -> None:
+        if self._order is not None:
+            self._order.remove(event)
+
+    def clear(self) -> None:
+        """An event that awaits a retry keeps its headers for the redelivery, and so its attempts and its wait."""
+        if self._order is None:
+            return
+        for event in self._order.retrying:
+            headers = event.delivery.message.headers
+            if h.HELD in headers or h.NEWER_SINCE in headers:
+                event.state = InFlightState.SETTLED
+                event.verdict = Reschedule(headers, 0.0)
+        self._order.clear()
+
+    # Prefetch
+
+    def room_for_retries(self) -> int:
+        # An event that awaits a retry is unacknowledged, and must not keep other keys from being delivered.
+        return 0 if self._order is None else min(len(self._order.retrying), MAX_RETRYING)
+
+    def wanted_demand(self) -> KeyDemand | None:
+        queue = self._queue
+        rules = queue.declaration.keys
+        if rules is None:
+            return None
+        if queue.suspects.are_recent:
+            return KeyDemand(rules, queue.slots)
+        if queue.declaration.prefetch is not None:
+            return KeyDemand(rules, queue.slots, queue.declaration.prefetch, is_strict=True)
+        followers = prefetch.followers(queue.timing.mean)
+        known = 0 if self.demand is None else self.demand.followers
+        return KeyDemand(rules, queue.slots, known if known // 2 < followers < 2 * known else followers)
+
+    # Reports
+
+    def has_postponed(self) -> bool:
+        return self._limits is not None and self._limits.put_off > 0
+
+    def awaits_retries_below(self, prefetch: int) -> bool:
+        if self._order is None or not self._order.retrying:
+            return False
+        return self._order.by_key().total() < prefetch
+
+    def limited(self, backlog: KeyBacklog | None) -> Limited | None:
+        if self._limits is None:
+            return None
+        limited = self._limits.limited(self._queue.waiting)
+        if limited.most is None or backlog is None or not backlog.busiest:
+            return limited
+        return structs.replace(limited, most=max(limited.most, backlog.busiest[0].waiting))
+
+    def busiest(self, backlog: KeyBacklog | None) -> KeyShare | None:
+        if backlog is not None and backlog.busiest and backlog.busiest[0].key:
+            return KeyShare(backlog.busiest[0].key, backlog.busiest[0].waiting, backlog.waiting)
+        if self._limits is not None:
+            return busiest(self._limits.by_key(self._queue.waiting))
+        return None if self._order is None else busiest(self._order.by_key())
+
+
+class BrokerLines(KeyedGate):
+    """The broker keeps lines, and delivers only events that may start, and followers. This gate paces the
+    followers."""
+
+    stores_retries = True
+    returns_in_place = True
+
+    def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:
+        return None if self._limits is None else self._limits.saved_up(started, self._queue.waiting)
+
+    def retries_in_broker(self, event: InFlightEvent) -> bool:
+        rules = self._queue.declaration.keys
+        return rules is not None and rules.retries_in_place(event.delivery.message.headers)
+
+    def prefetch(self, undecided: int) -> int:
+        queue = self._queue
+        # What waits here is ahead of other tenants and priorities, and would use up a rate before it starts.
+        ahead = 0 if self.has_rate else min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.slots))
+        return queue.slots + ahead + undecided
+
+    def must_announce(self, demand: KeyDemand) -> bool:
+        return demand != self.demand
+
+    def may_have_surplus(self, wanted: int, had: int) -> bool:
+        return wanted <= had // 2  # followers exceed the prefetch anyway
+
+
+class LocalKeys(KeyedGate):
+    """The broker delivers all events of a key to one consumer, so this gate alone decides when they start."""
+
+    owns_keys = True
+
+    def __init__(
+        self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
+    ) -> None:
+        super().__init__(queue, on_turn, on_retrying)
+        self.needs_exact_prefetch = self._order is not None
+
+    def take_postponed(self) -> list[tuple[InFlightEvent, float]]:
+        if self._limits is None:
+            return []
+        queue = self._queue
+        postponed = self._limits.to_postpone(queue.waiting, queue.timing.mean, queue.slots)
+        for event, _ in postponed:
+            queue.waiting.discard(event)
+        return postponed
+
+    def prefetch(self, undecided: int) -> int:
+        queue = self._queue
+        if self._limits is not None:
+            return self._limits.prefetch(queue.slots)
+        if self._order is not None:
+            # A consumer that holds an event holds its key. So hold few, and leave keys for others.
+            return queue.slots + prefetch.ahead(queue.timing.mean) + self.room_for_retries()
+        return super().prefetch(undecided)
