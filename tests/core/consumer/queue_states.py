@@ -6,11 +6,17 @@ from postroom.base.policy.failures import Origin
 from postroom.core.consumer.active_queues import ActiveQueues
 from postroom.core.consumer.gates.keyed import gate_for
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recovery.isolation import Isolation
 
 
 def queue_state(declaration, active=None):
-    return QueueState(declaration, active or ActiveQueues(), Origin(), time.monotonic(), local_gate)
+    return QueueState(declaration, active or ActiveQueues(), Origin(), time.monotonic(), local_gate, isolation)
 
 
 def local_gate(queue):
     return gate_for(queue, False, queue.add, lambda: None)
+
+
+def isolation(queue):
+    """It cannot divert a suspect, because it has no settlement."""
+    return Isolation(queue, None, None)

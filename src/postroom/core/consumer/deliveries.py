@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from postroom.base.policy.blame import WITH_CONSUMER
 from postroom.base.policy.failures import Origin
 from postroom.base.policy.report import InHand, WorkerReport
 from postroom.base.policy.verdict import Moment, why_newer
@@ -28,17 +27,15 @@ from .gates.keyed import gate_for
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .log import Log
 from .missed_ticks import MissedTicks
-from .orphans import OrphanReporter, Orphans
 from .queue_state import QueueState
+from .recovery.recoveries import Recoveries
 from .settlement import Hooks, Settlement, current_moment
-from .task_rates import TaskRates
 
 log = logging.getLogger("postroom")
 
 STOP_AHEAD: Final = 2.0
 """After a lost connection, a worker is stopped this many seconds before another consumer may get its key. The
 consumer gets at least as long to reconnect."""
-SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
 
 
 class Deliveries:
@@ -68,12 +65,18 @@ class Deliveries:
         self.connected = True
         self.turns = 0  # grows whenever events arrive, or an ordered one may run
         self._broker = broker
-        self._has_peers = broker.other_processes
-        self._orphans = Orphans(broker, self.settlement, self.queues)
-        self._reporter = OrphanReporter(broker, self.in_flight, self.queues, lambda: self.connected)
+        self._recoveries = Recoveries(
+            broker,
+            self.session,
+            self.settlement,
+            self.in_flight,
+            self.queues,
+            admit=self._turn,
+            adapt=self.adapt,
+            is_connected=lambda: self.connected,
+        )
         self._executors = executors
         self._report = report
-        self._rates = TaskRates()
         self._fed: dict[str, QueueState] = {}  # queues that received events in this iteration of the loop
 
     # Prefetch: about one second of work
@@ -88,7 +91,9 @@ class Deliveries:
             if declaration.name in self.queues:
                 self.queues[declaration.name].gate.change(declaration)
             else:
-                self.queues[declaration.name] = QueueState(declaration, self.active, origin, now, self._gate_for)
+                self.queues[declaration.name] = QueueState(
+                    declaration, self.active, origin, now, self._gate_for, self._recoveries.for_queue
+                )
         for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):
             self.unsubscribe(self.queues[name])
 
@@ -126,7 +131,7 @@ class Deliveries:
         wanted, had = queue.wanted(), queue.prefetch
         gate = queue.gate
         demand = gate.wanted_demand()
-        needed = queue.slots + len(queue.orphans) + queue.with_old_code  # or a slot would stay idle
+        needed = queue.slots + len(queue.recovery.undecided) + queue.with_old_code  # or a slot would stay idle
         exact = gate.needs_exact_prefetch or (had or 0) < min(wanted, needed)
         is_worth_it = had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had)
         if not is_worth_it and (demand is None or not gate.must_announce(demand)):
@@ -200,11 +205,7 @@ class Deliveries:
                 and h.BURYING not in delivery.message.headers
             ):
                 self.settlement.replaced(event)
-            elif (
-                queue.declaration.policy.records_starts
-                and event.state is InFlightState.WAITING
-                and (delivery.returns or h.STARTED in delivery.message.headers)
-            ):
+            elif queue.recovery.is_in_doubt(event):
                 doubtful.setdefault(queue.name, []).append(event)
             elif event.state is InFlightState.WAITING and queue.prefetch is None:
                 # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
@@ -216,28 +217,7 @@ class Deliveries:
             else:
                 queue.gate.arrived(event)
         for name, events in doubtful.items():
-            self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
-
-    async def _sort_returned(self, events: list[InFlightEvent], queue: QueueState) -> None:
-        """Passes the redelivered events whose start the broker has recorded to ``Orphans``, and routes the others as
-        usual. Returns them all to the broker if the queue is unsubscribed."""
-        started = set(await self.session.started([event.delivery for event in events]))
-        orphans = []
-        for event in events:
-            if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
-                continue
-            if queue.prefetch is None:
-                self.settlement.give_back([event])
-            elif event.delivery not in started:
-                self._turn(event)
-            elif self._has_peers:
-                orphans.append(event)
-            else:
-                self.settlement.crashed(event, WITH_CONSUMER)
-        if orphans:
-            self._orphans.add(orphans, queue)
-            self._reporter.received(orphans)
-            self.adapt(queue)
+            self.queues[name].recovery.examine(events)
 
     def _turn(self, event: InFlightEvent) -> None:
         """Routes an event that no longer waits behind an earlier one of its key: resumes its stored verdict or its
@@ -252,38 +232,13 @@ class Deliveries:
         elif event.state is InFlightState.WAITING:
             self._admit(event, queue)
 
-    def _divert_suspect(self, event: InFlightEvent, queue: QueueState) -> bool:
-        """Counts a crash for the event, quarantines it or marks it as a suspect, if it may have caused a crash.
-        Returns whether it did; otherwise the event is treated as new."""
-        headers = event.delivery.message.headers
-        # After an outage all unacknowledged events are redelivered, and none of them is to blame.
-        blameless = queue.after_outage or queue.outlasts
-        returns = 0 if blameless else self.in_flight.returns_by_others(event.delivery)
-        often = returns >= SUSPECT_RETURNS
-        # An ordered event is never replaced by a marked copy, which would lose its position.
-        keeps_place = queue.gate.keeps_place(event)
-        if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
-            self.settlement.crashed(event, WITH_CONSUMER)
-        elif (
-            h.marked(headers)
-            or queue.suspects.is_remembered(event)
-            or (keeps_place and often and (queue.gate.stores_retries or h.HELD not in headers))
-        ):
-            queue.run_alone(event)
-        elif often and not keeps_place:
-            self.settlement.mark_suspect(event)
-        else:
-            return False
-        return True
-
     def _admit(self, event: InFlightEvent, queue: QueueState) -> None:
         """Adds the event to those that wait for an executor, unless it is a suspect or is settled without a run."""
         delivery, most = event.delivery, queue.declaration.max_bytes
         if len(delivery.message.body) > most:
             self.settlement.too_large(event, most)
             return
-        may_be_suspect = delivery.returns or h.marked(delivery.message.headers) or queue.suspects.is_remembered(event)
-        if may_be_suspect and not queue.declaration.policy.records_starts and self._divert_suspect(event, queue):
+        if queue.recovery.divert(event):
             return
         if queue.after_outage and delivery.returns == 0:
             queue.after_outage = False
@@ -294,8 +249,7 @@ class Deliveries:
         if jobs and queue.gate.has_rate and (why := _why_newer(event, jobs)):
             self.settlement.needs_newer_code(event, why)
             return
-        intervals = queue.declaration.policy.start_intervals
-        if intervals and (delay := self._too_early(event, intervals)):
+        if delay := queue.recovery.start_delay(event):
             self.settlement.postpone(event, delay)
             return
         if (duplicate := queue.gate.add(event)) is not None:
@@ -303,15 +257,6 @@ class Deliveries:
         if not self._fed:
             asyncio.get_running_loop().call_soon(self._feed)
         self._fed[queue.name] = queue
-
-    def _too_early(self, event: InFlightEvent, intervals: dict[str, float]) -> float:
-        """Returns the seconds by which the rate limit for the event's name postpones it, or 0, which counts as a
-        start. ``intervals`` has the seconds between two starts, by name."""
-        headers = event.delivery.message.headers
-        name = h.text(headers, h.NAME)
-        if name not in intervals:
-            return 0.0
-        return self._rates.delay(name, intervals[name], event.delivery.message, time.monotonic())
 
     def _feed(self) -> None:
         fed, self._fed = self._fed, {}
@@ -325,8 +270,7 @@ class Deliveries:
 
     async def close(self) -> None:
         """Reports the outcomes that this consumer could not settle, and disconnects."""
-        await self._reporter.finish()
-        await self._orphans.close()
+        await self._recoveries.close()
         await self.session.close()
 
     def lost(self, why: str) -> None:
@@ -359,7 +303,7 @@ class Deliveries:
         its.outlasts = its.outlasts or outlasted
         self._clear(its)
         self.in_flight.take_back(queue)
-        self._reporter.start()
+        self._recoveries.report_lost_deliveries()
 
     def _clear(self, queue: QueueState) -> None:
         """Forgets the queue's waiting events, because the broker will redeliver them, and sets ``after_outage``."""
@@ -369,7 +313,7 @@ class Deliveries:
     def regained(self) -> None:
         log.warning("the broker is back")
         self.connected = True
-        self._reporter.start()
+        self._recoveries.report_lost_deliveries()
 
     def paused(self, queue: str) -> None:
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
@@ -399,7 +343,7 @@ class Deliveries:
             headers = event.delivery.message.headers
             unstarted = self._executors is not None and self._executors.has_not_started(event)
             running = event.state is not InFlightState.WAITING and not unstarted
-            running |= event in self.queues[queue].orphans
+            running |= event in self.queues[queue].recovery.undecided
             attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
             return InHand(running, attempt, error, event.progress)
         return None
@@ -408,7 +352,7 @@ class Deliveries:
         found: bool | None = None
         cancel = Cancelled(time.monotonic(), how is Cancelling.BURY)
         for event in self.in_flight.find(queue, event_id):
-            if event in self.queues[queue].orphans:  # only the consumer that runs it can stop it
+            if event in self.queues[queue].recovery.undecided:  # only the consumer that runs it can stop it
                 if how is Cancelling.UNSTARTED:
                     found = found or False
             elif event.state is InFlightState.WAITING:

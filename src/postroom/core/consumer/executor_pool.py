@@ -472,8 +472,8 @@ class ExecutorPool:
         executor.flush()
 
     def _assign(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int) -> None:
-        """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. If the queue
-        ``records_starts``, the broker records them first. Also schedules the checks of time limits, and recycles the
+        """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. Also
+        schedules the checks of time limits, and recycles the
         executor if that is due."""
         is_lone = self._size.is_adaptive and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
@@ -481,31 +481,16 @@ class ExecutorPool:
         work.on_main_thread = is_lone or work.is_exclusive
         if work.is_exclusive:
             executor.workload.exclusive.add(queue.name)
-        if not queue.declaration.policy.records_starts:
-            executor.buffer(work)
-        else:
-            for event in events:
-                event.noted = True
-            self._settlement.tasks.start(self._send_noted(executor, events, work))
+        queue.recovery.send(executor, events, work, self._not_sent)
         if saved_up := queue.gate.saved_up(events[0]):
             self._settlement.give_back(queue.withdraw(saved_up.__contains__))
         self._check_soon()
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)
 
-    async def _send_noted(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work) -> None:
-        """Has the broker record that the events start, and then sends ``work`` to the executor. If the recording
-        fails or the executor is stopping, the events wait again."""
-        queue, began = self._deliveries.queues[work.queue], time.monotonic()
-        noted = executor.status is None and await self._settlement.note_starts(events)
-        queue.timing.note_seconds += (time.monotonic() - began - queue.timing.note_seconds) / 10
-        if executor.status is not None:  # its events have been taken back
-            return
-        if noted and not executor.stopping:
-            executor.send(work)
-        else:
-            self._received(executor, GaveBack([item.place for item in work.items]))
-            self.feed()
+    def _not_sent(self, executor: ExecutorProcess, work: Work) -> None:
+        self._received(executor, GaveBack([item.place for item in work.items]))
+        self.feed()
 
     def _check_soon(self) -> None:
         if "check" not in self._timers:

@@ -130,9 +130,9 @@ class InlineConsumer:
                 for _, queue in sorted(self.deliveries.queues.items()):
                     if events := self.take(queue):
                         for event in events:
-                            event.state, event.noted = InFlightState.RUNNING, queue.declaration.policy.records_starts
+                            event.state = InFlightState.RUNNING
                             event.void = False
-                        if queue.declaration.policy.records_starts and not await self.settlement.note_starts(events):
+                        if not await queue.recovery.record_starts(events):
                             self.settlement.wait_again(events)
                             self._loop.call_soon(self._changed.set)
                             continue

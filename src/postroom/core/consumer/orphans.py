@@ -152,7 +152,7 @@ class OrphanReporter:
 
 
 class Orphans:
-    """Holds orphans in ``QueueState.orphans`` until the stream has their verdict, or they count as lost."""
+    """Holds orphans in ``Recovery.undecided`` until the stream has their verdict, or they count as lost."""
 
     def __init__(self, broker: Broker, settlement: Settlement, queues: Mapping[str, QueueState]) -> None:
         self._broker = broker
@@ -170,7 +170,7 @@ class Orphans:
             in_short([name(event.delivery) for event in events]),
             LOST_AFTER,
         )
-        queue.orphans.update(dict.fromkeys(events, time.monotonic()))
+        queue.recovery.undecided.update(dict.fromkeys(events, time.monotonic()))
         if self._watching is None or self._watching.done():
             self._watching = self._tasks.start(self._watch())
 
@@ -180,10 +180,10 @@ class Orphans:
 
     async def _watch(self) -> None:
         reading = self._tasks.start(self._follow())
-        while any(queue.orphans for queue in self._queues.values()):
+        while any(queue.recovery.undecided for queue in self._queues.values()):
             await asyncio.sleep(CHECK_INTERVAL)
             for queue in self._queues.values():
-                for event in list(queue.orphans):
+                for event in list(queue.recovery.undecided):
                     self._check(event, queue)
             self._running.clear()
         reading.cancel()
@@ -201,12 +201,12 @@ class Orphans:
         mark, now = mark_of(event.delivery), time.monotonic()
         verdict = self._verdict(mark, event.delivery.returns)
         if verdict is not None:
-            del queue.orphans[event]
+            del queue.recovery.undecided[event]
             self._settlement.ended_elsewhere(event, _with_headers_of(event, verdict))
         elif _digest(mark) in self._running:
-            queue.orphans[event] = now
-        elif now - queue.orphans[event] >= LOST_AFTER:
-            del queue.orphans[event]
+            queue.recovery.undecided[event] = now
+        elif now - queue.recovery.undecided[event] >= LOST_AFTER:
+            del queue.recovery.undecided[event]
             log.warning("%s counts as lost: no consumer has reported it for %g s", name(event.delivery), LOST_AFTER)
             self._settlement.crashed(event, WITH_CONSUMER)
 

@@ -69,7 +69,8 @@ class Quarantine:
         seconds = {busy.event: busy.seconds for busy in executor.workload.busy()}
         is_cut_off = executor.was_cut_off
         # Where starts are recorded, the worker decides itself whether an event that has started runs again.
-        lost = [slot[0] for slot in running if executor.workload.queues[slot[0].delivery.queue].policy.records_starts]
+        queues = self._deliveries.queues
+        lost = [slot[0] for slot in running if not queues[slot[0].delivery.queue].recovery.isolates_suspects]
         for event in lost:
             innocent = event not in executor.workload.overdue and (executor.killed or executor.workload.overdue)
             self._settlement.interrupted(

@@ -1,4 +1,4 @@
-"""A consumer's local state for one queue: the waiting events, its gate, and the prefetch."""
+"""A consumer's local state for one queue: the waiting events, its gate, its recovery, and the prefetch."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,6 +15,7 @@ from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
 from .gates.gate import Gate
 from .in_flight import InFlightEvent
+from .recovery.recovery import Recovery
 from .suspects import Suspects
 from .timing import Timing
 from .waiting_events import WaitingEvents
@@ -25,7 +26,8 @@ LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events 
 
 class QueueState:
     """The local state of one queue. It outlives executors: a reload replaces only ``declaration``. The consumer
-    ``origin`` has served it from the monotonic time ``since``. ``gate_for`` returns its gate.
+    ``origin`` has served it from the monotonic time ``since``. It gets its gate from ``gate_for``, and its recovery
+    from ``recovery_for``.
 
     A redelivered event may have killed its previous consumer. Two flags rule that out: ``after_outage`` is set from a
     broker outage until the first new event, and ``outlasts`` if events run longer than the broker allows.
@@ -38,6 +40,7 @@ class QueueState:
         origin: Origin,
         since: float,
         gate_for: Callable[["QueueState"], Gate],
+        recovery_for: Callable[["QueueState"], Recovery],
     ) -> None:
         self.active = active
         self.declaration = declaration
@@ -45,7 +48,6 @@ class QueueState:
         self.waiting = WaitingEvents(partial(active.add_with_waiting, self))
         self.suspects = Suspects()
         self.timing = Timing(since)
-        self.orphans: dict[InFlightEvent, float] = {}  # with the monotonic time of their last sign of life
         self.executors = 0  # 0 while none can start
         self.unserved_since = self.timing.tally.began  # when it last had executors
         self.active_since = since  # when it was last added to ``active``
@@ -65,6 +67,7 @@ class QueueState:
         self.failures = Failures(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self.gate = gate_for(self)
+        self.recovery = recovery_for(self)
 
     def attach(self, feed: Callable[[], None], run_alone: Callable[[InFlightEvent], None] | None = None) -> None:
         """Sets the callbacks that run the queue's events, which change at a reload. ``feed`` starts waiting events.
@@ -118,8 +121,7 @@ class QueueState:
         """Removes and returns the events that ``which`` selects and that have not started. With ``order_by``, it must
         select all events of a key or none."""
         gone = self.suspects.withdraw(which) + self.waiting.withdraw(which)
-        gone += [event for event in self.orphans if which(event)]
-        self.orphans = {event: seen for event, seen in self.orphans.items() if not which(event)}
+        gone += self.recovery.withdraw(which)
         return self.gate.withdraw(gone, which)
 
     def remove(self, event: InFlightEvent) -> None:
@@ -131,7 +133,7 @@ class QueueState:
     def clear(self) -> None:
         self.waiting.withdraw(lambda _: True)
         self.suspects.groups.clear()
-        self.orphans.clear()
+        self.recovery.undecided.clear()
         self.gate.clear()
 
     def excess(self, most: int) -> list[InFlightEvent]:
@@ -154,10 +156,7 @@ class QueueState:
             return size if load <= ahead else 0
         if not self.gate.sends_ahead or self.skips_ticks:  # a later tick could not replace one that was sent ahead
             return slots - load
-        if self.declaration.policy.records_starts:
-            most = slots + prefetch.recorded_ahead(self.timing.mean, slots, self.timing.note_seconds)
-        else:
-            most = slots + prefetch.ahead(self.timing.mean, slots)
+        most = slots + self.recovery.events_ahead(slots)
         # Refill when half is gone, so that events travel together.
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 
@@ -171,7 +170,7 @@ class QueueState:
     def wanted(self) -> int:
         """Returns the prefetch to request from the broker."""
         if self.declaration.prefetch is None:
-            wanted = self.gate.prefetch(len(self.orphans))
+            wanted = self.gate.prefetch(len(self.recovery.undecided))
         else:
             wanted = self.declaration.prefetch + self.gate.room_for_retries()
         wanted += self.with_old_code

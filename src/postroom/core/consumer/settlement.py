@@ -40,14 +40,12 @@ _HOST: Final = socket.gethostname()
 REPLACED: Final = "it was replaced by a later event with the same key"
 SKIPPED: Final = "it was skipped, because an earlier event with the same key had not finished"
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
-NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
 STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
 _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
-_NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.UNDECODABLE)
 
 
 class Hooks(Protocol):
@@ -263,8 +261,7 @@ class Settlement:
 
     def _is_unrecorded(self, event: InFlightEvent, failed: Failed | None = None) -> bool:
         """Returns whether only the consumer can tell the extensions, if the event ends with this outcome."""
-        records_starts = self._queues[event.delivery.queue].declaration.policy.records_starts
-        return records_starts and (failed is None or failed.kind not in _NOTHING_TO_RECORD)
+        return self._queues[event.delivery.queue].recovery.must_record_ending(failed)
 
     def ended_elsewhere(self, event: InFlightEvent, verdict: Verdict) -> None:
         """Carries out the verdict of the consumer that had the event before, and has logged its outcome."""
@@ -277,7 +274,7 @@ class Settlement:
             self._log.interrupted(uncancelled, why, seconds)
 
     def interrupted(self, event: InFlightEvent, how: str, seconds: float | None = None, why: str = "") -> None:
-        """Counts a crash for an event whose queue ``records_starts``, and settles it if it was cancelled or has
+        """Counts a crash for an event whose start was recorded, and settles it if it was cancelled or has
         reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its worker learns of the crash at once.
         ``how`` completes the sentence "its executor …", and ``why`` replaces that sentence in the history."""
         message = event.delivery.message
@@ -366,10 +363,9 @@ class Settlement:
         for event in events:
             queue = self._queues[event.delivery.queue]
             queue.gate.returned(event)
-            suspected = queue.suspects.is_remembered(event) or h.marked(event.delivery.message.headers)
             if event.noted:  # a copy has no record of a start
                 self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
-            elif suspected and not queue.gate.keeps_place(event) and not queue.declaration.policy.records_starts:
+            elif queue.recovery.must_mark(event):
                 self.mark_suspect(event)
             else:
                 plain.append(event)
@@ -532,16 +528,6 @@ class Settlement:
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
-
-    async def note_starts(self, events: Sequence[InFlightEvent]) -> bool:
-        """Records at the broker that these events of one queue start, and returns True. If a delivery is invalid or
-        the recording fails, returns False after a short delay, and they must not start."""
-        if all(event.held for event in events) and await self._session.note_starts(
-            [each.delivery for each in events]
-        ):
-            return True
-        await asyncio.sleep(NOTE_RETRY_DELAY)
-        return False
 
     def after_these(self, act: Callable[[], None]) -> None:
         """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""

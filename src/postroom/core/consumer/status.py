@@ -178,7 +178,7 @@ class Status:
         limited = queue.gate.limited(backlog)
         if limited is not None and limited.at_once and limited.most is None:
             slots = min(slots, limited.at_once)
-        return WorkerReport(
+        report = WorkerReport(
             consumer=self._name,
             queue=queue.name,
             up=now - tally.began,
@@ -205,11 +205,11 @@ class Status:
             history=self._log.history_progress(),
             batched=self._batched(queue) if running and queue.is_batch else 0,
             occupants=[] if running else self._occupants(queue, pool, by_queue),
-            orphans=len(queue.orphans),
             commonest_name=self._commonest_name(queue, running),
             bottleneck=self._bottleneck(queue, len(by_queue.get(queue.name, ()))),
             keys=backlog,
         )
+        return queue.recovery.add_to(report)
 
     def _bottleneck(self, queue: QueueState, running: int) -> str:
         """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""

@@ -142,8 +142,8 @@ class UntilEmpty:
             names = in_short([queue.name for queue in waiting])
             can_start = not all(queue.cannot_start for queue in waiting)
             return Unfinished(f"events of {names} wait for a limit, a batch or an executor", work=can_start)
-        if orphaned := [queue.name for queue in queues if queue.orphans]:
-            return Unfinished(f"events of {in_short(orphaned)} may still run in another consumer", work=True)
+        if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
+            return Unfinished(f"events of {in_short(undecided)} may still run in another consumer", work=True)
         if time.monotonic() < deliveries.settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.executors for queue in queues)
             return Unfinished("events are postponed for a limit, or until they can run in isolation", work=can_start)

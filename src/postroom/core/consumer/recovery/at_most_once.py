@@ -1,0 +1,143 @@
+"""The recovery of a queue whose ``QueuePolicy`` has ``records_starts``, as those of Celery do.
+
+The broker records each start before the event goes to an executor. So an event that may have started always gets the
+header ``CRASHES``, and its worker decides whether it runs again. A redelivered one may still run in another consumer,
+which ``orphans`` finds out.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec import Struct, structs
+
+from postroom.base.policy import prefetch
+from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.verdict import FailureKind
+from postroom.base.wire import headers as h
+from postroom.brokers.session import Session
+from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.orphans import OrphanReporter, Orphans
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.settlement import Settlement
+from postroom.core.consumer.task_rates import TaskRates
+from postroom.core.executor.protocol import Failed, Work
+
+from .recovery import NotSent, Recovery
+
+NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
+_NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.UNDECODABLE)
+
+
+class SharedParts(Struct, frozen=True):
+    """What all such queues of one consumer use. ``admit`` takes an event that has not started elsewhere, and
+    ``adapt`` updates a queue's prefetch. Without ``has_peers``, the broker can have no other consumer."""
+
+    session: Session
+    settlement: Settlement
+    orphans: Orphans
+    reporter: OrphanReporter
+    rates: TaskRates
+    has_peers: bool
+    admit: Callable[[InFlightEvent], None]
+    adapt: Callable[[QueueState], None]
+
+
+class AtMostOnce(Recovery):
+    isolates_suspects = False
+
+    def __init__(self, queue: QueueState, shared: SharedParts) -> None:
+        super().__init__()
+        self._queue = queue
+        self._shared = shared
+        self._settlement = shared.settlement
+        self._note_seconds = 0.0  # that the broker takes to record a start, on average
+
+    # Arrivals
+
+    def is_in_doubt(self, event: InFlightEvent) -> bool:
+        if event.state is not InFlightState.WAITING:
+            return False
+        return event.delivery.returns > 0 or h.STARTED in event.delivery.message.headers
+
+    def examine(self, events: list[InFlightEvent]) -> None:
+        self._settlement.tasks.start(self._examine(events))
+
+    async def _examine(self, events: list[InFlightEvent]) -> None:
+        """Passes the events whose start the broker has recorded to ``Orphans``, and admits the others. Returns them
+        all to the broker if the queue is unsubscribed."""
+        shared = self._shared
+        started = set(await shared.session.started([event.delivery for event in events]))
+        orphans = []
+        for event in events:
+            if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
+                continue
+            if self._queue.prefetch is None:
+                self._settlement.give_back([event])
+            elif event.delivery not in started:
+                shared.admit(event)
+            elif shared.has_peers:
+                orphans.append(event)
+            else:
+                self._settlement.crashed(event, WITH_CONSUMER)
+        if orphans:
+            shared.orphans.add(orphans, self._queue)
+            shared.reporter.received(orphans)
+            shared.adapt(self._queue)
+
+    def divert(self, event: InFlightEvent) -> bool:
+        return False
+
+    def start_delay(self, event: InFlightEvent) -> float:
+        """Applies the rate limit for the event's name."""
+        message = event.delivery.message
+        name = h.text(message.headers, h.NAME)
+        interval = self._queue.declaration.policy.start_intervals.get(name)
+        if interval is None:
+            return 0.0
+        return self._shared.rates.delay(name, interval, message, time.monotonic())
+
+    # Starts
+
+    def events_ahead(self, slots: int) -> int:
+        return prefetch.recorded_ahead(self._queue.timing.mean, slots, self._note_seconds)
+
+    def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
+        """Calls ``not_sent`` instead if the recording fails, or the executor is stopping by then."""
+        for event in events:
+            event.noted = True
+        self._settlement.tasks.start(self._send(executor, events, work, not_sent))
+
+    async def _send(
+        self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent
+    ) -> None:
+        began = time.monotonic()
+        is_recorded = executor.status is None and await self.record_starts(events)
+        self._note_seconds += (time.monotonic() - began - self._note_seconds) / 10
+        if executor.status is not None:  # its events have been taken back
+            return
+        if is_recorded and not executor.stopping:
+            executor.send(work)
+        else:
+            not_sent(executor, work)
+
+    async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
+        """If a delivery is invalid or the recording fails, returns False after a short delay."""
+        for event in events:
+            event.noted = True
+        deliveries = [event.delivery for event in events]
+        if all(event.held for event in events) and await self._shared.session.note_starts(deliveries):
+            return True
+        await asyncio.sleep(NOTE_RETRY_DELAY)
+        return False
+
+    # Endings
+
+    def must_record_ending(self, failed: Failed | None) -> bool:
+        return failed is None or failed.kind not in _NOTHING_TO_RECORD
+
+    def add_to(self, report: WorkerReport) -> WorkerReport:
+        return structs.replace(report, orphans=len(self.undecided))

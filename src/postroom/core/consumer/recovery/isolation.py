@@ -1,0 +1,56 @@
+"""The usual recovery: an interrupted event runs again. If it may be the cause, it runs alone: see ``quarantine``."""
+
+from typing import Final
+
+from postroom.base.policy import prefetch
+from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.wire import headers as h
+from postroom.core.consumer.in_flight import InFlight, InFlightEvent
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.settlement import Settlement
+
+from .recovery import Recovery
+
+SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
+
+
+class Isolation(Recovery):
+    isolates_suspects = True
+
+    def __init__(self, queue: QueueState, settlement: Settlement, in_flight: InFlight) -> None:
+        super().__init__()
+        self._queue = queue
+        self._settlement = settlement
+        self._in_flight = in_flight
+
+    def divert(self, event: InFlightEvent) -> bool:
+        """Counts a crash for the event, quarantines it or marks it as a suspect."""
+        queue = self._queue
+        headers = event.delivery.message.headers
+        is_suspect = h.marked(headers) or queue.suspects.is_remembered(event)
+        if not is_suspect and not event.delivery.returns:
+            return False
+        # After an outage all unacknowledged events are redelivered, and none of them is to blame.
+        is_blameless = queue.after_outage or queue.outlasts
+        returns = 0 if is_blameless else self._in_flight.returns_by_others(event.delivery)
+        if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
+            self._settlement.crashed(event, WITH_CONSUMER)
+        elif is_suspect:
+            queue.run_alone(event)
+        elif returns < SUSPECT_RETURNS:
+            return False
+        elif not queue.gate.keeps_place(event):  # otherwise a marked copy would lose its position
+            self._settlement.mark_suspect(event)
+        elif queue.gate.stores_retries or h.HELD not in headers:
+            queue.run_alone(event)
+        else:  # it was held for a retry, which explains its redeliveries
+            return False
+        return True
+
+    def events_ahead(self, slots: int) -> int:
+        return prefetch.ahead(self._queue.timing.mean, slots)
+
+    def must_mark(self, event: InFlightEvent) -> bool:
+        if self._queue.gate.keeps_place(event):
+            return False
+        return self._queue.suspects.is_remembered(event) or h.marked(event.delivery.message.headers)

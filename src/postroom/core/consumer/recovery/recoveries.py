@@ -1,0 +1,57 @@
+"""Chooses each queue's recovery, and owns what the recoveries of one consumer share."""
+
+from collections.abc import Callable, Mapping
+
+from postroom.brokers.base import Broker
+from postroom.brokers.session import Session
+from postroom.core.consumer.in_flight import InFlight, InFlightEvent
+from postroom.core.consumer.orphans import OrphanReporter, Orphans
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.settlement import Settlement
+from postroom.core.consumer.task_rates import TaskRates
+
+from .at_most_once import AtMostOnce, SharedParts
+from .isolation import Isolation
+from .recovery import Recovery
+
+
+class Recoveries:
+    """For ``admit`` and ``adapt``, see ``SharedParts``."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        session: Session,
+        settlement: Settlement,
+        in_flight: InFlight,
+        queues: Mapping[str, QueueState],
+        *,
+        admit: Callable[[InFlightEvent], None],
+        adapt: Callable[[QueueState], None],
+        is_connected: Callable[[], bool],
+    ) -> None:
+        self._in_flight = in_flight
+        self._shared = SharedParts(
+            session=session,
+            settlement=settlement,
+            orphans=Orphans(broker, settlement, queues),
+            reporter=OrphanReporter(broker, in_flight, queues, is_connected),
+            rates=TaskRates(),
+            has_peers=broker.other_processes,
+            admit=admit,
+            adapt=adapt,
+        )
+
+    def for_queue(self, queue: QueueState) -> Recovery:
+        if queue.declaration.policy.records_starts:
+            return AtMostOnce(queue, self._shared)
+        return Isolation(queue, self._shared.settlement, self._in_flight)
+
+    def report_lost_deliveries(self) -> None:
+        """Starts to tell other consumers what becomes of the started events whose deliveries this one has lost."""
+        self._shared.reporter.start()
+
+    async def close(self) -> None:
+        """Reports the outcomes that this consumer could not settle."""
+        await self._shared.reporter.finish()
+        await self._shared.orphans.close()

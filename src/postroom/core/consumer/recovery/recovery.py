@@ -1,0 +1,78 @@
+"""What the consumer may ask of a queue's recovery."""
+
+# ruff: noqa: B027 - a recovery that doubts no event has none to examine
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+
+from postroom.base.policy.report import WorkerReport
+from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.in_flight import InFlightEvent
+from postroom.core.executor.protocol import Failed, Work
+
+NotSent = Callable[[ExecutorProcess, Work], None]
+"""Takes back the events that were assigned to an executor, but must not start."""
+
+
+class Recovery(ABC):
+    """The methods that are not abstract suit a recovery which records nothing and holds no events."""
+
+    isolates_suspects: bool
+    """Whether the events that were running in a dead executor go to the quarantine."""
+
+    def __init__(self) -> None:
+        self.undecided: dict[InFlightEvent, float] = {}
+        """The events that may still run in another consumer, with the monotonic time of their last sign of life."""
+
+    # Arrivals
+
+    def is_in_doubt(self, event: InFlightEvent) -> bool:
+        """Returns whether a delivered event must go to ``examine`` before anything else happens to it."""
+        return False
+
+    def examine(self, events: list[InFlightEvent]) -> None:
+        """Finds out in the background whether these events have started elsewhere, and admits those that have not."""
+
+    @abstractmethod
+    def divert(self, event: InFlightEvent) -> bool:
+        """Takes over an event that is being admitted, if it may have caused a crash. Returns whether it did."""
+
+    def start_delay(self, event: InFlightEvent) -> float:
+        """Returns the seconds by which an admitted event must be postponed, or 0, which counts as its start."""
+        return 0.0
+
+    # Starts
+
+    @abstractmethod
+    def events_ahead(self, slots: int) -> int:
+        """Returns how many events may wait in an executor that runs ``slots`` of them at a time."""
+
+    def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
+        """Sends the ``work`` for these events to the executor, once their starts are recorded."""
+        executor.buffer(work)
+
+    async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
+        """Records that these events start, and returns whether they may. ``send`` does this itself."""
+        return True
+
+    # Endings
+
+    def must_mark(self, event: InFlightEvent) -> bool:
+        """Returns whether an unstarted event needs the header of a suspect when it goes back to the broker."""
+        return False
+
+    def must_record_ending(self, failed: Failed | None) -> bool:
+        """Returns whether only the consumer can tell the extensions of an event that ends with this outcome, or with
+        none."""
+        return False
+
+    def withdraw(self, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Removes and returns the undecided events that ``which`` selects."""
+        selected = [event for event in self.undecided if which(event)]
+        for event in selected:
+            del self.undecided[event]
+        return selected
+
+    def add_to(self, report: WorkerReport) -> WorkerReport:
+        """Returns the queue's report with the figures of this recovery."""
+        return report
