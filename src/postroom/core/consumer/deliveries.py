@@ -24,12 +24,13 @@ from .choice import require_support
 from .executors import Executors
 from .gates.gate import Gate
 from .gates.keyed import gate_for
+from .hook_calls import Hooks
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .log import Log
 from .missed_ticks import MissedTicks
 from .queue_state import QueueState
 from .recovery.recoveries import Recoveries
-from .settlement import Hooks, Settlement, current_moment
+from .settlement import Settlement, current_moment
 
 log = logging.getLogger("postroom")
 

@@ -9,9 +9,8 @@ import math
 import random
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from functools import cached_property
-from typing import Any, Final, Protocol, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import BY_CONSUMER, REWOUND
@@ -20,7 +19,6 @@ from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment,
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
-from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply, of_error
 from postroom.brokers.session import Delivery, Session
 from postroom.core.executor.protocol import Done, Failed
@@ -28,37 +26,22 @@ from postroom.core.history.attempt import CUT_OFF
 from postroom.errors import PostroomError
 
 from .gates.gate import Gate
+from .hook_calls import HookCalls, Hooks
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .log import Log, duration, name
 from .queue_state import QueueState
 
 log = logging.getLogger("postroom")
 
-T = TypeVar("T")
-
 _HOST: Final = socket.gethostname()
 REPLACED: Final = "it was replaced by a later event with the same key"
 SKIPPED: Final = "it was skipped, because an earlier event with the same key had not finished"
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
-HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
 STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
 _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
-
-
-class Hooks(Protocol):
-    """Runs the extensions' ``on_ended`` for an event, given the headers of its dead letter."""
-
-    def stores_endings(self, queue: str, headers: Headers) -> bool:
-        """Returns whether ``record`` has anything to do for such an event."""
-
-    async def record(self, event: Delivery, headers: Headers) -> str:
-        """Runs the hooks that must succeed before the burial. Returns why they have not, or an empty string."""
-
-    async def notify(self, event: Delivery, headers: Headers) -> None:
-        """Runs the application's hooks."""
 
 
 def current_moment() -> Moment:
@@ -83,11 +66,10 @@ class Settlement:
         self._queues = queues
         self._log = log
         self.moment = moment
-        self._hooks = hooks
         self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
         # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
         self.tasks = BackgroundTasks()
-        self._with_hooks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
+        self._hooks = HookCalls(hooks, self.tasks)
 
     # Events that an executor had
 
@@ -332,7 +314,7 @@ class Settlement:
     def _drop_unstarted(self, event: InFlightEvent, reason: str) -> None:
         headers = event.delivery.message.headers
         verdict: Verdict = Ack()
-        if self._hooks is not None and self._hooks.stores_endings(event.delivery.queue, headers):
+        if self._hooks.stores_endings(event.delivery.queue, headers):
             verdict = policy.unrecorded(policy.buried(headers, reason, "", self.moment()), Unrecorded.REPLACED)
         self._carry_out(event, verdict)
 
@@ -415,7 +397,7 @@ class Settlement:
     async def _record_ending(self, event: InFlightEvent, verdict: Bury) -> None:
         """Has the event's ending recorded, and then buries or discards it. Meanwhile the event has no verdict, which
         another consumer could carry out too."""
-        problem = await self._call_hooks(event.delivery, verdict.headers)
+        problem = await self._hooks.before_burial(event.delivery, verdict.headers)
         if problem:
             self._postpone_burial(event, verdict, problem)
         else:
@@ -426,7 +408,7 @@ class Settlement:
         If storing raises, buries the event without its headers, and if that raises too, returns it to the broker
         after a delay."""
         delivery = event.delivery
-        if isinstance(verdict, Bury) and (problem := await self._call_hooks(delivery, verdict.headers)):
+        if isinstance(verdict, Bury) and (problem := await self._hooks.before_burial(delivery, verdict.headers)):
             if event.delivery is delivery:  # otherwise its redelivery is being buried
                 self._postpone_burial(event, verdict, problem)
             return
@@ -440,7 +422,7 @@ class Settlement:
             try:
                 # The hooks need the event's own headers, which say who waits for it.
                 headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
-                if not was_buried and (problem := await self._call_hooks(delivery, headers)):
+                if not was_buried and (problem := await self._hooks.before_burial(delivery, headers)):
                     raise PostroomError(f"its burial cannot be recorded: {problem}")
                 replaced = await self._replaced(delivery, verdict)
             except Exception:
@@ -472,41 +454,6 @@ class Settlement:
             return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
         return await self._session.bury(delivery, verdict.headers)
 
-    async def _call_hooks(self, delivery: Delivery, headers: Headers) -> str:
-        """Has the built-in extensions record the burial, and then waits up to ``HOOKS_TIMEOUT`` for the application's
-        hooks, which may keep running. Returns why the recording has failed, or an empty string."""
-        if self._hooks is None:
-            return ""
-        burial = asyncio.current_task()
-        assert burial is not None
-        self._with_hooks.add(burial)
-        try:
-            recording = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
-            if problem := recording.result() if recording.done() else "the consumer is about to exit":
-                return problem
-            if h.UNRECORDED in headers:
-                return ""
-            notifying = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
-        finally:
-            self._with_hooks.discard(burial)
-        if not notifying.done():
-            why = "the consumer is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
-            log.warning("%s is buried before on_buried is done, because %s", name(delivery), why)
-        return ""
-
-    async def _wait_for_hooks(self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
-        task = self.tasks.start(call)
-        self._with_hooks.add(task)
-        task.add_done_callback(self._with_hooks.discard)
-        either: set[asyncio.Future[Any]] = {task, self._hurry}
-        await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-        return task
-
-    @cached_property
-    def _hurry(self) -> asyncio.Future[None]:
-        """A future that completes shortly before the consumer exits, when burials must no longer wait for hooks."""
-        return asyncio.get_running_loop().create_future()
-
     def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
         """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
         retry, and so occupies no part of its queue's prefetch."""
@@ -531,7 +478,7 @@ class Settlement:
 
     def after_these(self, act: Callable[[], None]) -> None:
         """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
-        under_way = self.tasks.running.keys() - self._with_hooks
+        under_way = self.tasks.running.keys() - self._hooks.held_up
         if not under_way:
             act()
             return
@@ -550,7 +497,7 @@ class Settlement:
         """Waits up to ``seconds`` for the background tasks. For the last ``STORING_TIME``, burials no longer wait for
         their hooks, so that they are stored or postponed in time."""
         await self.tasks.wait(seconds - STORING_TIME)
-        self._hurry.set_result(None)
+        self._hooks.stop_waiting()
         deadline = time.monotonic() + STORING_TIME
         while self.tasks.running and (left := deadline - time.monotonic()) > 0:  # a burial may start another task
             await self.tasks.wait(left)
