@@ -218,7 +218,7 @@ def test_a_revived_letter_starts_anew() -> None:
     assert h.revived(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
 
 
-def test_in_place_for_ten_minutes_at_most() -> None:
+def test_in_place_until_the_last_attempt() -> None:
     limits = structs.replace(LIMITS, in_place=True)
     fails = message(generation=4)
     verdict = after(FailureKind.FAILED, fails, limits=limits)
@@ -232,14 +232,13 @@ def test_in_place_for_ten_minutes_at_most() -> None:
         h.TRACEBACK: "the traceback",
         h.HELD: 1000.0,
     }
-    verdict = after(FailureKind.RETRY, message(held=410.0), 300.0, limits)
+    verdict = after(FailureKind.RETRY, message(held=10.0), 3600.0, limits)
     assert isinstance(verdict, Reschedule)
-    assert verdict.delay == 10.0
+    assert verdict.delay == 3600.0
     assert h.GENERATION not in verdict.headers
-    buried = after(FailureKind.FAILED, message(held=400.0), limits=limits)
+    assert isinstance(after(FailureKind.FAILED, message(held=10.0), limits=limits), Reschedule)
+    buried = after(FailureKind.FAILED, message(held=10.0, attempts=limits.max_attempts - 1), limits=limits)
     assert isinstance(buried, Bury)
-    reason = "it was retried in place for 10 minutes, and its followers waited: ValueError: no"
-    assert buried.headers[h.REASON] == reason
     assert h.HELD not in h.revived(buried.headers)
 
 

@@ -14,8 +14,6 @@ from postroom.base.wire.steps import StepReport
 from .blame import OVERDUE
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
-IN_PLACE_TIMEOUT = 600.0  # seconds for which an ordered event may be retried while later ones wait
-LAST_RETRY_MARGIN = 1.0  # a retry that is due within these seconds of that time is the last one
 BURIAL_BACKOFF = (5.0, 600.0)  # the least and the most seconds for which a postponed burial waits
 MAX_TRACEBACK_LENGTH = 4096  # characters in the headers of a retried event; a dead letter keeps more
 
@@ -153,7 +151,7 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
         asked = h.rescheduled(headers, retries=h.number(headers, h.RETRIES) + 1)
         if failed.steps is None and not h.number(headers, h.ATTEMPTS):  # it would hide a real failure
             asked[h.LAST_ERROR] = error
-        return _as_asked(message, _cleared(asked), failed, limits, moment)
+        return _again(message, _cleared(asked), failed.after, limits, moment)
     headers = {name: value for name, value in headers.items() if name != h.FAILED_STEP}
     if failed.step:
         headers[h.FAILED_STEP] = failed.step
@@ -172,9 +170,9 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
         reason = f"all {attempts} attempts failed, the last with {error}" if attempts > 1 else f"it failed: {error}"
         return buried(fresh, reason, traceback, moment)
     if kind is FailureKind.RETRY:
-        return _as_asked(message, fresh, failed, limits, moment)
+        return _again(message, fresh, failed.after, limits, moment)
     first_pause = limits.backoff if failed.backoff is None else failed.backoff
-    return _again(message, fresh, backoff(attempts, first_pause, moment.chance), limits, moment, failed.seconds)
+    return _again(message, fresh, backoff(attempts, first_pause, moment.chance), limits, moment)
 
 
 def why_newer(headers: Headers, known: int | None) -> str:
@@ -204,34 +202,13 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
     return Reschedule(fresh, newer_code_delay(waited, moment.chance))
 
 
-def _as_asked(message: Message, headers: Headers, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
-    """Returns the verdict for a ``Retry``. Only a consumer that would have to hold the event limits its delay."""
-    if limits.in_lines:
-        headers.pop(h.HELD, None)
-        return Reschedule(headers, failed.after)
-    return _again(message, headers, failed.after, limits, moment)
-
-
-def _again(
-    message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment, run_time: float = 0.0
-) -> Verdict:
-    """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event is retried
-    in place, and buried after 10 minutes of such retries. If its consumer holds it, it keeps its generation."""
-    if not limits.in_place:
+def _again(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
+    """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event that its
+    consumer holds meanwhile is marked as ``HELD``, and keeps its generation."""
+    if not limits.in_place or limits.in_lines:
         return Reschedule(headers, delay)
-    since = h.moment(message.headers, h.HELD) or h.moment(headers, h.HELD)
-    due = h.moment(message.headers, h.NOT_BEFORE)
-    if since is None:
-        since = moment.now
-    elif due is not None and due < since + IN_PLACE_TIMEOUT - LAST_RETRY_MARGIN:
-        since += max(0.0, moment.now - run_time - due)  # the time that it has waited for a consumer does not count
-    left = since + IN_PLACE_TIMEOUT - moment.now
-    if left <= 0:
-        error = h.text(headers, h.LAST_ERROR)
-        reason = "it was retried in place for 10 minutes, and its followers waited"
-        return buried(headers, f"{reason}: {error}" if error else reason, "", moment)
-    held = {**headers, h.HELD: since}
-    return Reschedule(held if limits.in_lines else _of_same_generation(message, held), min(delay, left))
+    held = {h.HELD: moment.now, **headers}
+    return Reschedule(_of_same_generation(message, held), delay)
 
 
 def _cleared(headers: Headers) -> Headers:
