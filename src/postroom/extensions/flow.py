@@ -107,10 +107,10 @@ class DeclareFlow(AssignQueue, frozen=True):
     upgrade: Callable[[Any, int], Any] | UnsetType | None = UNSET
     limit: int | UnsetType | None = UNSET
     rate: str | UnsetType | None = UNSET
-    limit_by: str | Callable[[Any], str | int] | UnsetType | None = UNSET
+    limit_by: str | tuple[str, ...] | Callable[[Any], object] | UnsetType | None = UNSET
     search_by: str | Sequence[str] | UnsetType = UNSET
     keep_details: bool | UnsetType = UNSET
-    fair_by: str | Callable[[Any], str | int] | UnsetType | None = UNSET
+    fair_by: str | tuple[str, ...] | Callable[[Any], object] | UnsetType | None = UNSET
     priorities: bool | UnsetType = UNSET
     order_by: UnsetType = UNSET
     unique_by: UnsetType = UNSET
@@ -286,7 +286,10 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
 def _declare_signals(given: DeclareFlow, name: str) -> None:
     """Declares the queue and the worker for a flow's notifications, timeouts and cancellations."""
     max_bytes = find_queue(name).max_bytes
-    of_signals: Queue[Any] = Queue(name + SIGNALS_SUFFIX, Signal, order_by="flow", max_bytes=max_bytes)
+    # With the field's name, consumers would also order the signals that are published without a key.
+    of_signals: Queue[Any] = Queue(
+        name + SIGNALS_SUFFIX, Signal, order_by=lambda signal: signal.flow, max_bytes=max_bytes
+    )
 
     @assign_queue(of_signals, concurrency=given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS))
     def receive_signal(event: Signal) -> None:

@@ -257,7 +257,7 @@ class Entry:
 def test_an_order_is_by_a_field_that_exists() -> None:
     with pytest.raises(DeclarationError, match=r"'ledger'.*'acount', which is no field .*did you mean 'account'"):
         Queue("ledger", Entry, order_by="acount")
-    with pytest.raises(DeclarationError, match="give a field's name, or a function"):
+    with pytest.raises(DeclarationError, match="give a field's name, a tuple of names, or a function"):
         Queue("ledger", Entry, order_by=7)  # type: ignore[call-overload]
 
 
@@ -289,7 +289,7 @@ def test_a_key_is_text_or_a_whole_number() -> None:
     assert long.startswith("blake2b:")
     assert long != by_function.order.key(Entry(7, "ä" * 201))
     assert anything.order is not None
-    for wrong in ({"who": None}, {"who": 1.5}, {"who": True}, {}, [1]):
+    for wrong in ({"who": None}, {"who": 1.5}, {"who": {}}, {}, [1]):
         with pytest.raises(WrongPayload, match="'anything_ordered' has no key for order_by: who is"):
             anything.order.key(wrong)
 

@@ -2,10 +2,10 @@
 
 from typing import Final, Literal
 
-import msgspec
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
+from postroom.base.wire import stored_keys
 from postroom.base.wire.message import Headers, bounded_key
 
 Keep = Literal["latest", "first"]
@@ -51,7 +51,7 @@ class KeyRules(Struct, frozen=True):
     priorities: bool = False
     unique: dict[str, Uniqueness] = {}
     fields: dict[str, str] = {}
-    """For the headers of tenants and limits, the payload's field that has the key, unless a function computes it."""
+    """Where the payloads have the keys that no function computes: see ``stored_keys``."""
 
     @property
     def is_exclusive(self) -> bool:
@@ -103,19 +103,11 @@ class KeyRules(Struct, frozen=True):
 
     def lacks_keys(self, headers: Headers) -> bool:
         """Returns whether an event needs ``with_keys``, as it does if it is older than the queue's options."""
-        return not all(map(headers.get, self.fields))
+        return stored_keys.lacks_keys(self.fields, headers)
 
     def with_keys(self, headers: Headers, body: bytes) -> Headers:
         """Returns the headers with the missing keys that the payload has."""
-        try:
-            payload = msgspec.json.decode(body, type=dict[str, object])
-        except (msgspec.DecodeError, ValueError, RecursionError):
-            return headers
-        completed = dict(headers)
-        for header, field in self.fields.items():
-            if not headers.get(header) and type(payload.get(field)) in (str, int):
-                completed[header] = bounded_key(str(payload[field]))
-        return completed
+        return stored_keys.with_keys(self.fields, headers, body)
 
     def path_of(self, headers: Headers) -> LinePath:
         """Returns the lines of an event. Events without a key share one tenant and one limit, and have no order."""

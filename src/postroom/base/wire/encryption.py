@@ -84,6 +84,14 @@ def _cipher(keys: tuple[str, ...]) -> Any:
     return MultiFernet([Fernet(key) for key in keys])
 
 
+def digest(data: bytes) -> str:
+    """Returns an HMAC of the data. It is derived from the last key, which stays the same when a new one is added."""
+    import hmac  # A process without secrets does without it.
+
+    derived_key = hmac.digest(base64.urlsafe_b64decode(_key_source()[-1]), b"postroom digest", "sha256")
+    return hmac.digest(derived_key, data, "sha256").hex()
+
+
 @clears_frames
 def encrypted(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, str]:
     """Returns the stored form of a secret. Raises ValueError if there is no key."""

@@ -1,8 +1,10 @@
 """``Secret``, and how it and pydantic's secret types are found in annotations and values."""
 
 import sys
-from collections.abc import Iterator
-from functools import lru_cache
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import lru_cache, partial
 from typing import Any, Final, get_args, get_origin
 
 from postroom.base.system.annotations import field_types
@@ -16,6 +18,7 @@ SET_A_KEY: Final = "set encryption_keys (POSTROOM_ENCRYPTION_KEYS) to a key from
 
 _annotated_types: Final = lru_cache(1000)(field_types)
 _FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__")
+_reads: Final[ContextVar[list[Any] | None]] = ContextVar("secret_reads", default=None)
 
 
 class Secret:
@@ -37,6 +40,7 @@ class Secret:
 
     def get_secret_value(self) -> str:
         """Returns the text."""
+        _note_read(self)
         return self._value
 
     def __eq__(self, other: object) -> bool:
@@ -120,6 +124,30 @@ def attributes_of(value: Any) -> dict[str, Any]:
     names = next((getattr(cls, name) for name in _FIELD_ATTRIBUTES if hasattr(cls, name)), None)
     names = names or [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())]
     return {name: getattr(value, name, None) for name in names}
+
+
+@contextmanager
+def watch_reads(value: Any) -> Iterator[list[Any]]:
+    """Yields a list of the secrets whose values are read meanwhile. It changes pydantic's secrets in ``value``."""
+    for secret in secrets_in(value):
+        if not isinstance(secret, Secret) and "get_secret_value" not in vars(secret):
+            secret.get_secret_value = partial(_read_watched, secret, secret.get_secret_value)
+    reads: list[Any] = []
+    token = _reads.set(reads)
+    try:
+        yield reads
+    finally:
+        _reads.reset(token)
+
+
+def _read_watched(secret: Any, read: Callable[[], Any]) -> Any:
+    _note_read(secret)
+    return read()
+
+
+def _note_read(secret: Any) -> None:
+    if (reads := _reads.get()) is not None:
+        reads.append(secret)
 
 
 def guard_masked(value: Any) -> None:

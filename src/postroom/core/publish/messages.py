@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import (
     MAX_DELAY,
@@ -15,13 +16,13 @@ from postroom.base.wire.message import (
     Header,
     Headers,
     Message,
-    bounded_key,
     check_headers,
     check_id,
     id_for_job,
     new_id,
     new_ids,
 )
+from postroom.base.wire.stored_keys import labelled_key
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.queue import Route
@@ -149,19 +150,23 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
     queue = route.queue
     # The keys are read from the decoded body, so that they match the payload that the worker will see.
     payload = route.codec.decode(body) if route.keys else None
+    has_secrets = route.codec.has_secrets or body.find(encryption.MARKER) >= 0
     if queue.order is not None:
-        headers[h.KEY] = queue.order.key(payload)
+        headers[h.KEY] = queue.order.key(payload, has_secrets=has_secrets)
     if queue.throttle is not None:
-        headers[h.LIMIT_KEY] = "" if queue.counted_by is None else queue.counted_by.key(payload)
+        headers[h.LIMIT_KEY] = (
+            "" if queue.counted_by is None else queue.counted_by.key(payload, has_secrets=has_secrets)
+        )
     if queue.fair_by is not None:
-        headers[h.FAIR_KEY] = queue.fair_by.key(payload)
+        headers[h.FAIR_KEY] = queue.fair_by.key(payload, has_secrets=has_secrets)
     if route.unique_by is None:
         return headers
     if route.unique_by is queue.counted_by:
-        headers[h.UNIQUE_BY] = route.unique_by.name
+        headers[h.UNIQUE_BY] = route.unique_label
     else:  # with ``UNIQUE_BY``, release 0.4 would keep one event of each limit key
-        key = f"{route.job} {route.unique_by.name}={route.unique_by.key(payload)}"
-        headers[h.UNIQUE_KEY] = bounded_key(key.lstrip())
+        headers[h.UNIQUE_KEY] = labelled_key(
+            route.unique_label, route.unique_by.key(payload, has_secrets=has_secrets)
+        )
     return headers
 
 

@@ -22,6 +22,7 @@ from postroom.errors import DeclarationError
 
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
+from .key_sources import key_sources
 from .queue import Queue, Route
 from .worker import BatchWorker, Worker
 
@@ -76,6 +77,10 @@ class Options(Struct, frozen=True, kw_only=True):
 class Calls(Protocol):
     """What the core needs of the definition of a job or a flow, whose payloads are the arguments of calls."""
 
+    @property
+    def defaults(self) -> Mapping[str, Any]:
+        """The defaults of the parameters, which a stored payload may lack."""
+
     def content_of_json(self, data: Any, original: Headers | None = None) -> Content:
         """Returns the content for arguments that somebody has typed. Raises WrongPayload."""
 
@@ -125,8 +130,9 @@ class Assignment(Struct, frozen=True):
         queue = self.queue
         routes = [job.route for job in self.jobs.values()] or [self.route]
         unique = {route.job: route.uniqueness for route in routes if route.uniqueness is not None}
-        keys = {h.FAIR_KEY: queue.fair_by, h.LIMIT_KEY: queue.counted_by}
-        fields = {header: key.name for header, key in keys.items() if key is not None and key.is_field}
+        fields: dict[str, str] = {}
+        for assignment in (self, *self.jobs.values()):
+            fields |= key_sources(assignment.route, {} if assignment.calls is None else assignment.calls.defaults)
         is_ordered, is_fair = queue.order is not None, queue.fair_by is not None
         rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields)
         return None if rules == KeyRules() else rules

@@ -1,62 +1,120 @@
 """Reads the key of ``order_by``, ``unique_by``, ``limit_by`` or ``fair_by`` from a payload."""
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias, TypeVar
 
 from postroom.base.system.annotations import field_names
-from postroom.base.wire.message import bounded_key
+from postroom.base.wire import encryption
+from postroom.base.wire.codec import name_of
+from postroom.base.wire.key_text import KEY_TYPES, NoKey, key_of, secret_prefix, text_of
+from postroom.base.wire.secret import MASK, mentions_secret, watch_reads
+from postroom.base.wire.stored_keys import WHOLE_PAYLOAD, KeySource
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
+
+from .key_fields import annotation_of, can_be_key, key_field
+
+P = TypeVar("P")
+
+KeyOption: TypeAlias = str | tuple[str, ...] | Callable[[P], object]
+"""The name of a field, a tuple of such names, or a function of the payload."""
+
+_MISSING: Final = object()
 
 
 class PayloadKey:
-    """Extracts a key from payloads. ``by`` is the name of a field, or a function of the payload. ``option`` names the
-    queue's option in error messages."""
+    """Extracts a key from payloads. ``option`` names the queue's option in error messages. Raises
+    DeclarationError."""
 
-    def __init__(self, queue: str, option: str, by: str | Callable[[Any], str | int], payload: Any) -> None:
+    def __init__(self, queue: str, option: str, by: KeyOption[Any], payload: Any) -> None:
         self._queue = queue
         self._option = option
-        self._by = by
+        self._function: Callable[[Any], object] | None = None
+        self._fields: tuple[str, ...] = ()
+        if isinstance(by, str):
+            self._fields = (by,)
+        elif callable(by):
+            self._function = by
+        elif isinstance(by, tuple | list) and by and all(isinstance(name, str) for name in by):
+            self._fields = tuple(by)
+        else:
+            raise DeclarationError(
+                f"queue {queue!r}: {option} is {by!r}; give a field's name, a tuple of names, or a function of the "
+                "payload"
+            )
+        self.name: str = ",".join(self._fields) if self._fields else getattr(by, "__qualname__", type(by).__name__)
+        """The name of the fields or the function."""
         self.check(payload)
 
     def check(self, payload: Any) -> None:
-        """Raises DeclarationError if the key is neither a function nor a field name, or if the type ``payload`` is
-        known to lack that field."""
-        if not isinstance(self._by, str):
-            if not callable(self._by):
+        """Raises DeclarationError if the type ``payload`` is known to lack one of the key's fields, or if no value of
+        such a field is a key."""
+        for name in self._fields:
+            if name != WHOLE_PAYLOAD:
+                check_field(self._queue, self._option, name, payload)
+            annotation = annotation_of(payload, name)
+            if not can_be_key(annotation):
+                subject = "the payload" if name == WHOLE_PAYLOAD else repr(name)
                 raise DeclarationError(
-                    f"queue {self._queue!r}: {self._option} is {self._by!r}; "
-                    "give a field's name, or a function of the payload"
+                    f"queue {self._queue!r}: {self._option} names {subject}, which is of type {name_of(annotation)}. "
+                    f"A key is {KEY_TYPES}: name another field, or give a function that returns one of these"
                 )
-            return
-        # Without the names, a wrong field is noticed at a publish.
-        fields = field_names(payload) if isinstance(payload, type) else []
-        if fields and self._by not in fields:
-            raise DeclarationError(
-                f"queue {self._queue!r}: {self._option} is {self._by!r}, which is no field of its payload"
-                f"{did_you_mean(self._by, fields)}"
-            )
 
-    @property
-    def is_field(self) -> bool:
-        return isinstance(self._by, str)
+    def source(self, payload: Any, defaults: Mapping[str, Any]) -> KeySource | None:
+        """Returns how a consumer reads the key from stored payloads of this type, or None if a function computes it.
+        ``defaults`` are those of a job's parameters."""
+        if not self._fields:
+            return None
+        fields = tuple(key_field(payload, name, defaults) for name in self._fields)
+        is_secret = any(mentions_secret(annotation_of(payload, name)) for name in self._fields)
+        return KeySource(fields, secret_prefix=secret_prefix() if is_secret else "")
 
-    @property
-    def name(self) -> str:
-        """The name of the field or function."""
-        return self._by if isinstance(self._by, str) else getattr(self._by, "__qualname__", type(self._by).__name__)
-
-    def key(self, payload: Any) -> str:
-        """Returns the key of a decoded payload, hashed if it is too long. Raises WrongPayload unless it is a string
-        or an integer. Exceptions of the key function pass through."""
-        if not isinstance(self._by, str):
-            value: object = self._by(payload)
-        elif isinstance(payload, dict):
-            value = payload.get(self._by)
-        else:
-            value = getattr(payload, self._by, None)
-        if isinstance(value, bool) or not isinstance(value, str | int):
+    def key(self, payload: Any, *, has_secrets: bool = False) -> str:
+        """Returns the key of a decoded payload, which must not be used for anything else if it ``has_secrets``.
+        Raises WrongPayload if it has no key. Exceptions of the key function pass through."""
+        try:
+            if self._function is None:
+                return key_of(self._value_in(payload))
+            if has_secrets:
+                return _key_beside_secrets(self._function, payload)
+            return key_of(self._function(payload))
+        except NoKey as error:
             raise WrongPayload(
-                f"the payload for queue {self._queue!r} has no key for {self._option}: {self.name} is {value!r}, "
-                "and a key is text or a whole number"
-            )
-        return bounded_key(str(value))
+                f"the payload for queue {self._queue!r} has no key for {self._option}: {self.name} {error}"
+            ) from None
+
+    def _value_in(self, payload: Any) -> Any:
+        if len(self._fields) == 1:
+            return _field_in(payload, self._fields[0])
+        return [_field_in(payload, name) for name in self._fields]
+
+
+def check_field(queue: str, option: str, name: str, payload: Any) -> None:
+    """Raises DeclarationError if the type ``payload`` is known to lack the field that an option names."""
+    # Without the names, a wrong field is noticed at a publish.
+    fields = field_names(payload) if isinstance(payload, type) else []
+    if fields and name not in fields:
+        raise DeclarationError(
+            f"queue {queue!r}: {option} is {name!r}, which is no field of its payload{did_you_mean(name, fields)}"
+        )
+
+
+def _field_in(payload: Any, name: str) -> Any:
+    if name == WHOLE_PAYLOAD:
+        return payload
+    value = payload.get(name, _MISSING) if isinstance(payload, dict) else getattr(payload, name, _MISSING)
+    if value is _MISSING:
+        raise NoKey("is missing")
+    return value
+
+
+@encryption.clears_frames
+def _key_beside_secrets(function: Callable[[Any], object], payload: Any) -> str:
+    """Returns the key that a function computes. It is itself a secret if the function has read one. Raises NoKey."""
+    with watch_reads(payload) as reads:
+        value = function(payload)
+    if MASK in text_of(value):
+        raise NoKey(
+            "has the asterisks that stand for a secret, which are the same for all: return the secret itself, or a "
+            "tuple that has it"
+        )
+    return key_of(value, is_secret=bool(reads))

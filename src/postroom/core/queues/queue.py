@@ -1,7 +1,7 @@
 """``Queue``, which declares a queue's name, its payload type, its retries and its limits.
 
-With ``unique_by``, an event with a delay is compared when it is due. Events with ``expires``, steps of flows and
-events from other programs always run. A rate starts afresh when the queue's options change, after a purge, and after
+With ``unique_by``, an event with a delay is compared when it is due. Events with ``expires`` and steps of flows
+always run. A rate starts afresh when the queue's options change, after a purge, and after
 a crash or failover of PostgreSQL. Batch workers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
 """
 
@@ -33,7 +33,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload
 
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
-from .payload_key import PayloadKey
+from .payload_key import KeyOption, PayloadKey, check_field
 
 P = TypeVar("P")
 
@@ -57,15 +57,15 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     max_bytes: int
     version: int
     upgrade: Callable[[Any, int], Any] | None
-    order_by: str | Callable[[P], str | int] | None
+    order_by: KeyOption[P] | None
     limit: int | None
     rate: str | None
-    limit_by: str | Callable[[P], str | int] | None
-    unique_by: str | Callable[[P], str | int] | None
+    limit_by: KeyOption[P] | None
+    unique_by: KeyOption[P] | None
     keep: Keep
     debounce: float | timedelta | None
     debounce_max: float | timedelta | None
-    fair_by: str | Callable[[P], str | int] | None
+    fair_by: KeyOption[P] | None
     priorities: bool
     search_by: str | Sequence[str]
     keep_details: bool
@@ -128,6 +128,12 @@ class Route(Generic[P]):
         return self.unique_by is not None
 
     @property
+    def unique_label(self) -> str:
+        """What tells the key of ``unique_by`` from those of other jobs, and from that of an earlier option."""
+        assert self.unique_by is not None
+        return f"{self.job} {self.unique_by.name}".lstrip()
+
+    @property
     def keys(self) -> list[PayloadKey]:
         """The keys that a publish reads from the payload."""
         queue = self.queue
@@ -185,7 +191,7 @@ class Route(Generic[P]):
 
     def _set_uniqueness(
         self,
-        unique_by: str | Callable[[Any], str | int] | None = None,
+        unique_by: KeyOption[Any] | None = None,
         keep: Keep = "latest",
         debounce: float | timedelta | None = None,
         debounce_max: float | timedelta | None = None,
@@ -224,8 +230,8 @@ class Route(Generic[P]):
 class Queue(Route[P]):
     """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
-    Give a key as the name of a field of the payload, or as a function of the payload. Its value is a string or an
-    integer.
+    Give a key as the name of a field of the payload, a tuple of such names, or a function of the payload. Its value
+    is a text, a whole number, a bool, a UUID, an enum, a date or time, a ``Decimal``, a secret or a tuple of these.
 
     Args:
         name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
@@ -244,15 +250,14 @@ class Queue(Route[P]):
         upgrade: ``upgrade(data, version)`` converts the parsed JSON of an event with an older version before it is
             decoded. It is required if ``version`` is above 1.
         order_by: A key. Events with the same key run one at a time, in the order of their publishing. The later ones
-            wait while a failed event is retried, for up to 10 minutes, or for as long as its ``Retry`` says. It
-            cannot be combined with ``unique_by``.
+            wait while a failed event is retried. It cannot be combined with ``unique_by``.
         limit: How many events may run at the same time, on all machines together.
         rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
         fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
             be combined with ``limit_by``.
         unique_by: A key. Of the waiting events with the same key, only one runs. Without ``limit_by``, the key also
-            applies to ``rate``, and to ``limit``, which is then 1 by default.
+            applies to ``rate`` and ``limit``, and the declaration warns of that.
         keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
             new event is skipped while another waits, runs or awaits a retry.
         debounce: With ``unique_by``, the seconds without a new event of its key after which an event runs.
@@ -282,15 +287,15 @@ class Queue(Route[P]):
         max_bytes: int = 1 << 20,
         version: int = 1,
         upgrade: Callable[[Any, int], Any] | None = None,
-        order_by: str | Callable[[Any], str | int] | None = None,
+        order_by: KeyOption[Any] | None = None,
         limit: int | None = None,
         rate: str | None = None,
-        limit_by: str | Callable[[Any], str | int] | None = None,
-        unique_by: str | Callable[[Any], str | int] | None = None,
+        limit_by: KeyOption[Any] | None = None,
+        unique_by: KeyOption[Any] | None = None,
         keep: Keep = "latest",
         debounce: float | timedelta | None = None,
         debounce_max: float | timedelta | None = None,
-        fair_by: str | Callable[[Any], str | int] | None = None,
+        fair_by: KeyOption[Any] | None = None,
         priorities: bool = False,
         search_by: str | Sequence[str] = (),
         keep_details: bool = False,
@@ -318,8 +323,8 @@ class Queue(Route[P]):
             self._keep_history(search_by, keep_details)
             self.order = None if order_by is None else PayloadKey(name, "order_by", order_by, payload)
             self._set_uniqueness(unique_by, keep, debounce, debounce_max)
-            self._set_limits(limit, rate, limit_by)
-            self._set_turns(fair_by, has_limit_by=limit_by is not None)
+            self._set_limits(limit, rate, limit_by, unique_by)
+            self._set_turns(fair_by, has_limit_by=self.counted_by is not self.unique_by)
             declared = current().registry.queues
             known = declared.get(name)
             if known is not None and known.place.conflicts_with(self.place):
@@ -333,6 +338,8 @@ class Queue(Route[P]):
             refuse_declaration(error)
         else:
             declared[name] = self
+            if limit_by is None:
+                self._warn_of_limits_per_unique_key(limit, rate)
             self._warn_without_key()
 
     def check_named_by_job(self) -> None:
@@ -376,17 +383,36 @@ class Queue(Route[P]):
         self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
 
     def _set_limits(
-        self, limit: int | None, rate: str | None, limit_by: str | Callable[[Any], str | int] | None
+        self, limit: int | None, rate: str | None, limit_by: KeyOption[Any] | None, unique_by: KeyOption[Any] | None
     ) -> None:
         """Validates and sets the limits, after ``unique_by``. Raises DeclarationError."""
-        is_by_unique_key = limit_by is None and self.unique_by is not None
-        by_key = limit_by is not None or is_by_unique_key
-        self.throttle = _throttle_of(self.name, limit, rate, by_key, is_by_unique_key)
-        self.counted_by = (
-            self.unique_by if limit_by is None else PayloadKey(self.name, "limit_by", limit_by, self.payload)
+        if limit_by is not None and limit is None and rate is None:
+            raise DeclarationError(
+                f"queue {self.name!r}: limit_by says whose jobs to count; give limit= or rate= too"
+            )
+        # Such a ``limit_by`` only confirms the default, which every broker can enforce.
+        repeats_unique_key = limit_by == unique_by and limit in (None, 1)
+        if limit_by is None or repeats_unique_key:
+            self.counted_by = self.unique_by
+        else:
+            self.counted_by = PayloadKey(self.name, "limit_by", limit_by, self.payload)
+        by_key = self.counted_by is not None
+        self.throttle = _throttle_of(self.name, limit, rate, by_key, by_key and self.counted_by is self.unique_by)
+
+    def _warn_of_limits_per_unique_key(self, limit: int | None, rate: str | None) -> None:
+        given = [f"{option}={value!r}" for option, value in (("limit", limit), ("rate", rate)) if value is not None]
+        if not given or self.unique_by is None:
+            return
+        import logging
+
+        logging.getLogger("postroom").warning(
+            "%s has unique_by, so %s counts each unique key separately, and not the whole queue. If you want that, "
+            "give limit_by the same key. Otherwise put the job on a shared Queue that has the limit or the rate",
+            self.name,
+            " with ".join(given),
         )
 
-    def _set_turns(self, fair_by: str | Callable[[Any], str | int] | None, has_limit_by: bool) -> None:
+    def _set_turns(self, fair_by: KeyOption[Any] | None, has_limit_by: bool) -> None:
         """Validates and sets ``fair_by`` and ``priorities``. Raises DeclarationError."""
         expect(self.name, "priorities", self.priorities, bool, "True or False")
         if self.priorities and self.order is not None:
@@ -441,7 +467,7 @@ def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
     # The paths have the names in the JSON. Only those of dataclasses and TypedDicts are sure to be the attributes'.
     if hasattr(payload, "__dataclass_fields__") or is_typeddict(payload):
         for path in {*paths} - {"."}:
-            PayloadKey(queue, "search_by", path.partition(".")[0], payload)
+            check_field(queue, "search_by", path.partition(".")[0], payload)
     return tuple(paths)
 
 
@@ -473,8 +499,6 @@ def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, 
     if limit is None and unique:
         limit = 1
     if limit is None and rate is None:
-        if by_key:
-            raise DeclarationError(f"queue {queue!r}: limit_by says whose jobs to count; give limit= or rate= too")
         return None
     expect(queue, "limit", limit, int | None, "a whole number", least=1)
     interval = 0.0

@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import arguments_type, decoded_by_pydantic
 from postroom.base.wire.decodable import trouble
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import PublishOptions
 
@@ -290,8 +291,8 @@ class SingleArgument:
         if self._parameter is None:
             return translated
         for option in ("limit_by", "fair_by"):
-            if options.get(option) == self._parameter:
-                translated[option] = _whole_payload
+            if options.get(option) in (self._parameter, (self._parameter,), [self._parameter]):
+                translated[option] = WHOLE_PAYLOAD
         paths = options.get("search_by")
         if isinstance(paths, str | list | tuple):
             translated["search_by"] = [self._path(path) for path in ([paths] if isinstance(paths, str) else paths)]
@@ -301,10 +302,6 @@ class SingleArgument:
         if not isinstance(path, str):
             return path  # ``Queue`` refuses it.
         return "." if path == self._parameter else path.removeprefix(f"{self._parameter}.")
-
-
-def _whole_payload(payload: Any) -> Any:
-    return payload
 
 
 FlowArguments = NamedArguments | SingleArgument

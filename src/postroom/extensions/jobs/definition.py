@@ -45,6 +45,10 @@ class JobDefinition(Struct, frozen=True, eq=False):
     def function(self) -> Callable[..., Any]:
         return self.declared.function
 
+    @property
+    def defaults(self) -> Mapping[str, Any]:
+        return self.arguments.defaults
+
     def attach(self) -> None:
         """Lets the function and its code lead to this definition."""
         vars(self.function).update({DEFINITION: self, "queue": self.route.queue})

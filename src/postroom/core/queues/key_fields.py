@@ -1,0 +1,112 @@
+"""What a payload's annotations say about the fields of a key: whether they can be keys, and how they are stored."""
+
+from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
+from postroom.base.wire.secret import is_secret_type, mentions_secret, secrets_in
+from postroom.base.wire.stored_keys import ENCRYPTED, PARSED_TYPES, WHOLE_PAYLOAD, KeyField, KeyType
+
+MAX_DEPTH: Final = 5
+"""How many levels of tuples are inspected. An alias may contain itself."""
+
+_FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__", "model_fields")
+_NO_DEFAULT: Final = object()
+
+
+def annotation_of(payload: Any, name: str) -> Any:
+    """Returns the type of a payload's field, or Any if it is unknown."""
+    if name == WHOLE_PAYLOAD:
+        return payload
+    with suppress(NameError, TypeError):
+        return get_type_hints(payload).get(name, Any)
+    return Any
+
+
+def can_be_key(annotation: Any, depth: int = 0) -> bool:
+    """Returns whether some value of this type is a key."""
+    return any(_class_can_be_key(member, depth) for member in _members(annotation))
+
+
+def _class_can_be_key(annotation: Any, depth: int) -> bool:
+    cls = get_origin(annotation) or annotation
+    if not isinstance(cls, type) or issubclass(cls, str | int | Enum) or depth == MAX_DEPTH:
+        return True
+    if issubclass(cls, float | Mapping | Set):
+        return False
+    if is_pydantic(cls) and getattr(cls, "__pydantic_root_model__", False):
+        return True
+    if any(hasattr(cls, attribute) for attribute in _FIELD_ATTRIBUTES):
+        return False
+    return all(can_be_key(item, depth + 1) for item in _items(annotation))
+
+
+def key_field(payload: Any, name: str, defaults: Mapping[str, Any]) -> KeyField:
+    """Returns how a field is read from a stored payload. ``defaults`` are those of a job's parameters."""
+    alias, default = _declaration_of(payload, name)
+    default = defaults.get(name, default)
+    annotation = annotation_of(payload, name)
+    # The result is stored with the queue's lines, where no secret belongs.
+    is_secret = mentions_secret(annotation) or any(True for _ in secrets_in(default))
+    default_json = ""
+    if default is None or not is_secret:
+        with suppress(BadBody, TypeError, ValueError):  # The markers for "no default" are no JSON.
+            default_json = to_json(default).decode()
+    return KeyField(tuple(dict.fromkeys((alias, name))), _key_type(annotation), default_json)
+
+
+def _declaration_of(payload: Any, name: str) -> tuple[str, Any]:
+    """Returns the name that a class gives its field in JSON, and the field's default."""
+    if name in getattr(payload, "__struct_fields__", ()):
+        field = next(field for field in msgspec.structs.fields(payload) if field.name == name)
+        return field.encode_name, field.default
+    if is_pydantic(payload) and name in payload.model_fields:
+        declared = payload.model_fields[name]
+        return declared.alias or name, declared.default
+    return name, getattr(getattr(payload, "__dataclass_fields__", {}).get(name), "default", _NO_DEFAULT)
+
+
+def _key_type(annotation: Any, depth: int = 0) -> KeyType:
+    members = _members(annotation)
+    if str in members or depth == MAX_DEPTH:
+        return KeyType()
+    for member in members:
+        if is_secret_type(member):
+            return KeyType(ENCRYPTED)
+        if member in PARSED_TYPES.values():
+            return KeyType(member.__name__)
+        if getattr(member, "__module__", "") == "pydantic.types" and name_of(member).endswith("Datetime"):
+            return KeyType("datetime")
+        if isinstance(member, type) and issubclass(member, Enum):
+            # An enum that is also a text or a number has the key that ``str`` gives it, such as "Region.EU".
+            texts = {str(choice.value): str(choice) for choice in member if isinstance(choice, str | int)}
+            return KeyType(members={value: text for value, text in texts.items() if value != text})
+        if items := _items(member):
+            return KeyType(items=tuple(_key_type(item, depth + 1) for item in items))
+    return KeyType()
+
+
+def _members(annotation: Any) -> list[Any]:
+    """Returns the types that an annotation allows besides None, without their aliases and metadata."""
+    for attribute in ("__value__", "__supertype__"):
+        if hasattr(annotation, attribute):
+            return _members(getattr(annotation, attribute))
+    if get_origin(annotation) is Annotated:
+        return _members(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, UnionType):
+        return [member for part in get_args(annotation) for member in _members(part)]
+    return [] if annotation in (None, NoneType) else [annotation]
+
+
+def _items(annotation: Any) -> list[Any]:
+    """Returns the types in a tuple or a list, and nothing for other types."""
+    if get_origin(annotation) in (tuple, list, Sequence):
+        return [item for item in get_args(annotation) if item is not Ellipsis]
+    if isinstance(annotation, type) and issubclass(annotation, tuple):
+        return [annotation_of(annotation, name) for name in getattr(annotation, "_fields", ())]
+    return []
