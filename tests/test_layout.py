@@ -1,5 +1,6 @@
 """Tests mirror the source, and what they share with the soaks and the benchmarks is in ``testbed``."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -65,6 +66,37 @@ def test_shared_code_is_in_the_testbed(folder: str, forbidden: str) -> None:
     files = [file for file in (ROOT / folder).rglob("*.py") if not file.is_relative_to(TESTS / "benchmarks")]
     assert files
     assert [str(file.relative_to(ROOT)) for file in files if imports.search(file.read_text("utf-8"))] == []
+
+
+MECHANISM = re.compile(
+    r"(?<![a-z])(lines|order|ordered|throttle|throttling|orphans?|records_starts|start_intervals)(?![a-z])"
+    r"|KeyOrder|RateLimits|TaskRates|Orphan|KeyedGate|BrokerLines|LocalKeys|AtMostOnce|Isolation"
+)
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "cycle",
+        "deliveries",
+        "dispatcher",
+        "executor_pool",
+        "inline",
+        "quarantine",
+        "queue_state",
+        "rebalancer",
+        "settlement",
+        "sizing/adaptive",
+        "status",
+        "until_empty",
+    ],
+)
+def test_the_consumer_asks_the_gate_and_the_recovery_but_not_which_they_are(module):
+    tree = ast.parse((ROOT / f"src/postroom/core/consumer/{module}.py").read_text("utf-8"))
+    names = {getattr(node, field, None) or "" for node in ast.walk(tree) for field in ("id", "attr", "name")}
+    assert [name for name in sorted(names) if MECHANISM.search(name)] == []
+    attributes = [ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
+    assert [attribute for attribute in attributes if re.search(r"\b(gate|recovery)\._", attribute)] == []
 
 
 def test_dir_lists_the_names_that_are_imported_late():

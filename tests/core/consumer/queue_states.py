@@ -1,6 +1,7 @@
 """The state of a queue, for tests of single parts of the consumer."""
 
 import time
+from types import SimpleNamespace
 
 from postroom.base.policy.failures import Origin
 from postroom.core.consumer.active_queues import ActiveQueues
@@ -14,7 +15,7 @@ def queue_state(declaration, active=None):
 
 
 def local_gate(queue):
-    return gate_for(queue, False, queue.add, lambda: None)
+    return gate_for(queue, SimpleNamespace(keeps_lines=False), queue.add, lambda: None)
 
 
 def isolation(queue):

@@ -1,4 +1,5 @@
-"""Receives events from the broker, routes them to their queues, and adjusts the prefetch."""
+"""Listens to the broker's session: manages the subscriptions and their prefetch, follows the state of the connection,
+and answers questions. The events that arrive go to ``cycle``."""
 
 import asyncio
 import logging
@@ -10,22 +11,23 @@ from typing import Final
 
 from postroom.base.policy.failures import Origin
 from postroom.base.policy.report import InHand, WorkerReport
-from postroom.base.policy.verdict import Moment, why_newer
+from postroom.base.policy.verdict import Moment
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
 from postroom.brokers.questions import Answer, Cancel, Cancelling, Question, StatusQuestion
 from postroom.brokers.session import Delivery
-from postroom.core.executor.protocol import JobDeclaration, QueueDeclaration
+from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError
 
 from .active_queues import ActiveQueues
 from .choice import require_support
+from .cycle import Cycle
 from .executors import Executors
 from .gates.gate import Gate
 from .gates.keyed import gate_for
 from .hook_calls import Hooks
-from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
+from .in_flight import Cancelled, InFlight, InFlightState
 from .log import Log
 from .missed_ticks import MissedTicks
 from .queue_state import QueueState
@@ -56,15 +58,14 @@ class Deliveries:
     ) -> None:
         self.queues: dict[str, QueueState] = {}
         self.active = ActiveQueues[QueueState]()
-        self.arrivals: set[str] = set()  # the queues that have delivered since the watchdog's last check
         self.log = log
         self.in_flight = InFlight()
         self.session = broker.session(loop, self, name)
         self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
+        self.cycle = Cycle(self.queues, self.active, self.in_flight, self.settlement, self.missed_ticks)
         self.yielded: dict[QueueState, None] = {}  # left to other consumers, until this one has a thread for them
         self.connected = True
-        self.turns = 0  # grows whenever events arrive, or an ordered one may run
         self._broker = broker
         self._recoveries = Recoveries(
             broker,
@@ -72,13 +73,12 @@ class Deliveries:
             self.settlement,
             self.in_flight,
             self.queues,
-            admit=self._turn,
+            admit=self.cycle.admit,
             adapt=self.adapt,
             is_connected=lambda: self.connected,
         )
         self._executors = executors
         self._report = report
-        self._fed: dict[str, QueueState] = {}  # queues that received events in this iteration of the loop
 
     # Prefetch: about one second of work
 
@@ -99,7 +99,7 @@ class Deliveries:
             self.unsubscribe(self.queues[name])
 
     def _gate_for(self, queue: QueueState) -> Gate:
-        return gate_for(queue, self._broker.keeps_lines, self._turn, lambda: self.adapt(queue))
+        return gate_for(queue, self._broker, self.cycle.admit, lambda: self.adapt(queue))
 
     def subscribe(self, queue: QueueState, executors: int) -> None:
         """Subscribes to the queue, which so many ``executors`` can serve."""
@@ -190,82 +190,7 @@ class Deliveries:
     # Events
 
     def delivered(self, deliveries: list[Delivery]) -> None:
-        self.turns += 1
-        queue = None
-        doubtful: dict[str, list[InFlightEvent]] = {}
-        for delivery in deliveries:
-            if queue is None or queue.name != delivery.queue:
-                queue = self.queues[delivery.queue]
-                queue.paused = False
-                self.active.add(queue)
-                self.arrivals.add(queue.name)
-            event = self.in_flight.arrived(delivery)
-            if (
-                delivery.is_duplicate
-                and event.state is InFlightState.WAITING
-                and h.BURYING not in delivery.message.headers
-            ):
-                self.settlement.replaced(event)
-            elif queue.recovery.is_in_doubt(event):
-                doubtful.setdefault(queue.name, []).append(event)
-            elif event.state is InFlightState.WAITING and queue.prefetch is None:
-                # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
-                # loop.
-                self.settlement.give_back([event])
-            elif not delivery.named and queue.declaration.once and h.KEY not in delivery.message.headers:
-                # once=True deduplicates by id, so the event needs a stable one.
-                self.settlement.give_id(event)
-            else:
-                queue.gate.arrived(event)
-        for name, events in doubtful.items():
-            self.queues[name].recovery.examine(events)
-
-    def _turn(self, event: InFlightEvent) -> None:
-        """Routes an event that no longer waits behind an earlier one of its key: resumes its stored verdict or its
-        postponed burial, or else admits it. Ignores an event that is running."""
-        self.turns += 1
-        delivery = event.delivery
-        queue = self.queues[delivery.queue]
-        if event.state is InFlightState.SETTLED:
-            self.settlement.resume(event)
-        elif event.state is InFlightState.WAITING and h.BURYING in delivery.message.headers:
-            self.settlement.resume_burial(event)
-        elif event.state is InFlightState.WAITING:
-            self._admit(event, queue)
-
-    def _admit(self, event: InFlightEvent, queue: QueueState) -> None:
-        """Adds the event to those that wait for an executor, unless it is a suspect or is settled without a run."""
-        delivery, most = event.delivery, queue.declaration.max_bytes
-        if len(delivery.message.body) > most:
-            self.settlement.too_large(event, most)
-            return
-        if queue.recovery.divert(event):
-            return
-        if queue.after_outage and delivery.returns == 0:
-            queue.after_outage = False
-        if queue.declaration.schedule is not None and self.missed_ticks.drop_if_replaced(event, queue):
-            return
-        jobs = queue.declaration.jobs
-        # In an executor such an event would count as a start, and delay the other jobs.
-        if jobs and queue.gate.has_rate and (why := _why_newer(event, jobs)):
-            self.settlement.needs_newer_code(event, why)
-            return
-        if delay := queue.recovery.start_delay(event):
-            self.settlement.postpone(event, delay)
-            return
-        if (duplicate := queue.gate.add(event)) is not None:
-            self.settlement.replaced(duplicate)
-        if not self._fed:
-            asyncio.get_running_loop().call_soon(self._feed)
-        self._fed[queue.name] = queue
-
-    def _feed(self) -> None:
-        fed, self._fed = self._fed, {}
-        for queue in fed.values():
-            for event, delay in queue.gate.take_postponed():
-                self.settlement.postpone(event, delay)
-        for feed in dict.fromkeys(queue.feed for queue in fed.values()):  # the queues of a pool share one
-            feed()
+        self.cycle.receive(deliveries)
 
     # The connection
 
@@ -371,13 +296,3 @@ class Deliveries:
             else:
                 found = found or False
         return found
-
-
-def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
-    """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
-    job is left to an executor, which ends it."""
-    headers = event.delivery.message.headers
-    name, deadline = h.name_of(headers), h.moment(headers, h.DEADLINE)
-    if not name or (deadline is not None and deadline <= time.time()):
-        return ""
-    return why_newer(headers, jobs[name].version if name in jobs else None)

@@ -3,14 +3,12 @@
 import logging
 import random
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any
 
-from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.blame import OVERDUE, how_it_ended
-from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
@@ -36,7 +34,6 @@ from postroom.core.executor.protocol import (
 )
 
 from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
-from .choice import in_short
 from .deliveries import Deliveries
 from .dispatcher import Dispatcher
 from .executor_process import ExecutorProcess
@@ -82,6 +79,7 @@ class ExecutorPool:
         self._executors = executors
         self._template = template
         self._deliveries = deliveries
+        self._cycle = deliveries.cycle
         self._settlement = deliveries.settlement
         self._limits = TimeLimits(executors.kill_after, deliveries.log)
         self._loops: defaultdict[ExecutorProcess, BlockedLoop] = defaultdict(BlockedLoop)
@@ -249,7 +247,7 @@ class ExecutorPool:
 
     def _received(self, executor: ExecutorProcess, message: Any) -> None:
         match message:
-            case Failed() if _misplaced(executor, message) and not self.has_chosen_pool(message.queue):
+            case Failed() if executor.may_lack_main_thread(message) and not self.has_chosen_pool(message.queue):
                 self._move_to_main_thread(executor, message)
             case Failed(kind=FailureKind.FAILED) if (
                 executor.workload.events[message.places[0]] in executor.workload.excused
@@ -288,7 +286,7 @@ class ExecutorPool:
                 self.starts.starting(executor, name)
             case Ready(pools):
                 if not self.starts.first.done():
-                    self._compare_with(pools)
+                    self._size.compare_with(pools, self.declarations)
                 if not executor.alone and not self.stopping:
                     self._size.became_ready(executor, pools)
                 self._became_ready(executor)
@@ -302,12 +300,10 @@ class ExecutorPool:
                 self.starts.failed(dict.fromkeys(self.names, reason))
 
     def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
-        number = len(outcome.places)
-        executor.workload.memory = max(executor.workload.memory, outcome.memory)
-        self._settlement.settle(executor.workload.take(outcome.places), outcome)
-        executor.workload.done[outcome.queue] += number
         queue = self._deliveries.queues[outcome.queue]
-        queue.timing.add(outcome.seconds, number)
+        executor.workload.memory = max(executor.workload.memory, outcome.memory)
+        self._cycle.settle(queue, executor.workload.take(outcome.places), outcome)
+        executor.workload.done[outcome.queue] += len(outcome.places)
         self._dispatcher.ran(queue, outcome.seconds)
         self._size.finished(queue, outcome)
         self._deliveries.adapt(queue)
@@ -321,15 +317,6 @@ class ExecutorPool:
         if event.state is not InFlightState.SETTLED:
             self._settlement.wait_again([event])
         self._feed_elsewhere([self._deliveries.queues[failed.queue]])
-
-    def _compare_with(self, pools: list[ConnectionPool]) -> None:
-        """Warns about each pool of database connections that is too small for the events that one executor runs at
-        once."""
-        for pool in pools:
-            at_once = self._size.at_once(self.declarations, pool)
-            if at_once > pool.enough_for:
-                text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
-                log.warning(text, at_once, in_short(self.names), pool.shortage)
 
     def _became_ready(self, executor: ExecutorProcess) -> None:
         was_able = self._able
@@ -481,9 +468,7 @@ class ExecutorPool:
         work.on_main_thread = is_lone or work.is_exclusive
         if work.is_exclusive:
             executor.workload.exclusive.add(queue.name)
-        queue.recovery.send(executor, events, work, self._not_sent)
-        if saved_up := queue.gate.saved_up(events[0]):
-            self._settlement.give_back(queue.withdraw(saved_up.__contains__))
+        self._cycle.dispatch(queue, events, executor, work, self._not_sent)
         self._check_soon()
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)
@@ -520,7 +505,7 @@ class ExecutorPool:
     def _resize(self, lag: float) -> None:
         """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
         processes = self._size.processes
-        for queue in self._size.adjust(lag, self._events_elsewhere()):
+        for queue in self._size.adjust(lag, self._executors.load_outside(self._all_executors())):
             self._deliveries.adapt(queue)
         if self._size.processes > processes:
             self.start()
@@ -530,15 +515,6 @@ class ExecutorPool:
             self._retiring[executor] = True  # it needs no successor
             executor.end()
         self.feed()
-
-    def _events_elsewhere(self) -> Counter[str]:
-        """Counts the events that the executors of other pools hold, such as those with old code, by their queues."""
-        own = self._all_executors()
-        events: Counter[str] = Counter()
-        for executor in self._executors.all:
-            if executor not in own:
-                events.update({name: executor.workload.load[name] for name in executor.workload.slots})
-        return events
 
     # Recycling and deaths
 
@@ -611,12 +587,3 @@ class ExecutorPool:
         elif self._missing:
             self._timers.at(f"start {len(self._members)}", delay, self.start)
         self.feed()
-
-
-def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:
-    """Returns whether the worker may have failed because it did not run on the main thread."""
-    if not executor.shared or executor.alone or failed.kind != FailureKind.FAILED:
-        return False
-    if failed.queue in executor.workload.exclusive:
-        return False
-    return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")

@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from msgspec import ValidationError
 
+from postroom.base.policy.main_thread import wants_main_thread
+from postroom.base.policy.verdict import FailureKind
 from postroom.base.system.child_processes import python
 from postroom.core.executor.protocol import (
     CANCELLED,
@@ -18,6 +20,7 @@ from postroom.core.executor.protocol import (
     SOFT_LIMIT,
     Down,
     DrainOutboxes,
+    Failed,
     Fork,
     Forked,
     Interrupted,
@@ -99,6 +102,14 @@ class ExecutorProcess:
     def able(self) -> bool:
         """Whether the executor accepts events."""
         return self.ready and not self.stopping
+
+    def may_lack_main_thread(self, failed: Failed) -> bool:
+        """Returns whether a worker may have failed in this executor because it did not run on the main thread."""
+        if not self.shared or self.alone or failed.kind != FailureKind.FAILED:
+            return False
+        if failed.queue in self.workload.exclusive:
+            return False
+        return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")
 
     def serve(self, queues: list[QueueDeclaration], threads: int | None, is_adaptive: bool = False) -> None:
         """Tells the executor which queues to serve, as ``Serve`` describes. It replies with ``Ready`` or

@@ -15,7 +15,7 @@ import asyncio
 import logging
 import os
 import signal
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final
 
@@ -226,6 +226,14 @@ class Executors:
             for event in executor.workload.events.values()
             if event.delivery.queue == queue
         ]
+
+    def load_outside(self, pool: list[ExecutorProcess]) -> Counter[str]:
+        """Counts the events that the executors outside a pool hold, such as those with old code, by their queues."""
+        events: Counter[str] = Counter()
+        for executor in self.all:
+            if executor not in pool:
+                events.update({name: executor.workload.load[name] for name in executor.workload.slots})
+        return events
 
     def load(self, queue: str) -> int:
         """Returns how many events of the queue the executors hold."""

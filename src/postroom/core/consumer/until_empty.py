@@ -81,10 +81,10 @@ class UntilEmpty:
         queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
         progressed = reported = time.monotonic()
         before: Finished | Unfinished | None = None
-        turns, ready = self._deliveries.turns, math.inf
+        turns, ready = self._deliveries.cycle.turns, math.inf
         while True:
             state, now = await self._check(), time.monotonic()
-            arrived, turns = turns != self._deliveries.turns, self._deliveries.turns
+            arrived, turns = turns != self._deliveries.cycle.turns, self._deliveries.cycle.turns
             if isinstance(state, Finished):
                 if state == before and not arrived:
                     if state.problems:

@@ -71,8 +71,8 @@ class Watchdog:
     def _next_queues(self) -> list[str]:
         """Returns the queues to ask about in this check, and forgets the doubts about those that have delivered."""
         self._round += 1
-        busy = self._deliveries.arrivals
-        self._deliveries.arrivals = set()
+        busy = self._deliveries.cycle.arrivals
+        self._deliveries.cycle.arrivals = set()
         fallen_silent = sorted(self._busy - busy)[:MAX_QUESTIONS]
         self._busy = busy
         self.waiting -= busy
@@ -95,7 +95,7 @@ class Watchdog:
         name = queue.name
         owed = await self._owed(queue)
         checks = self._checks.get(name, 0)
-        if not owed or name in self._deliveries.arrivals:
+        if not owed or name in self._deliveries.cycle.arrivals:
             self.waiting.discard(name)
             # We shall know whether a new subscription has helped when events wait again.
             self._checks[name] = MAX_CHECKS if checks >= MAX_CHECKS else 0

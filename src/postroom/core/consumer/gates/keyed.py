@@ -11,6 +11,7 @@ from postroom.base.policy import prefetch
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited, busiest
 from postroom.base.policy.verdict import Reschedule
 from postroom.base.wire import headers as h
+from postroom.brokers.base import Broker
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.in_flight import InFlightEvent, InFlightState
 from postroom.core.consumer.key_order import KeyOrder
@@ -23,12 +24,12 @@ MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition
 
 
 def gate_for(
-    queue: GatedQueue, keeps_lines: bool, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
+    queue: GatedQueue, broker: Broker, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
 ) -> Gate:
-    """Returns the gate that fits the queue's options, and whether its broker ``keeps_lines``."""
+    """Returns the gate that fits the queue's options and the abilities of its broker."""
     if queue.declaration.keys is None:
         return Gate(queue, on_turn)
-    if keeps_lines:
+    if broker.keeps_lines:
         return BrokerLines(queue, on_turn, on_retrying)
     return LocalKeys(queue, on_turn, on_retrying)
 

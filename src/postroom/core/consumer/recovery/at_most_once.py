@@ -59,8 +59,6 @@ class AtMostOnce(Recovery):
     # Arrivals
 
     def is_in_doubt(self, event: InFlightEvent) -> bool:
-        if event.state is not InFlightState.WAITING:
-            return False
         return event.delivery.returns > 0 or h.STARTED in event.delivery.message.headers
 
     def examine(self, events: list[InFlightEvent]) -> None:

@@ -27,7 +27,7 @@ class Recovery(ABC):
     # Arrivals
 
     def is_in_doubt(self, event: InFlightEvent) -> bool:
-        """Returns whether a delivered event must go to ``examine`` before anything else happens to it."""
+        """Returns whether a new event must go to ``examine`` before anything else happens to it."""
         return False
 
     def examine(self, events: list[InFlightEvent]) -> None:

@@ -2,6 +2,7 @@
 
 # ruff: noqa: B027 - most sizes ignore most reports
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
@@ -10,9 +11,12 @@ from msgspec import Struct
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.prefetch import HELD_SECONDS
 from postroom.base.policy.report import Bottleneck
+from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
+
+log = logging.getLogger("postroom")
 
 
 class Bounds(Struct, frozen=True):
@@ -62,6 +66,15 @@ class PoolSize(ABC):
     @abstractmethod
     def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
         """Returns what limits the queue's concurrency before anything has been measured."""
+
+    def compare_with(self, pools: list[ConnectionPool], queues: Sequence[QueueDeclaration]) -> None:
+        """Warns about each pool of database connections that is too small for the events of these queues that one
+        executor runs at once."""
+        for pool in pools:
+            at_once = self.at_once(queues, pool)
+            if at_once > pool.enough_for:
+                text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
+                log.warning(text, at_once, in_short([queue.name for queue in queues]), pool.shortage)
 
     def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.

@@ -1,0 +1,165 @@
+"""The cycle of an event in a consumer. Read this module first: its methods are in the order in which they run.
+
+1. **Receive.** The broker's session delivers the event, and the consumer makes a record of it.
+2. **Admit.** When the event has its turn, it begins to wait for an executor.
+3. **Dispatch.** The queue's pool chooses an executor with a free slot, and the event is sent there.
+4. **Settle.** The executor reports the outcome, and the event is acknowledged, retried or buried.
+
+Two objects of each queue can take an event out of this cycle. Its *gate* holds the event back for an order or a limit
+(see ``gates``), and its *recovery* takes one that may have been running in a process that died (see ``recovery``).
+For a plain job on its first delivery, neither does anything.
+
+Everything runs on the consumer's event loop, and no method here waits.
+"""
+
+import asyncio
+import time
+from collections.abc import Mapping
+
+from postroom.base.policy.verdict import why_newer
+from postroom.base.wire import headers as h
+from postroom.brokers.session import Delivery
+from postroom.core.executor.protocol import Done, Failed, JobDeclaration, Work
+
+from .active_queues import ActiveQueues
+from .executor_process import ExecutorProcess
+from .in_flight import InFlight, InFlightEvent, InFlightState
+from .missed_ticks import MissedTicks
+from .queue_state import QueueState
+from .recovery.recovery import NotSent
+from .settlement import Settlement
+
+
+class Cycle:
+    """Leads the events of all queues of one consumer from their delivery to their settlement."""
+
+    def __init__(
+        self,
+        queues: Mapping[str, QueueState],
+        active: ActiveQueues[QueueState],
+        in_flight: InFlight,
+        settlement: Settlement,
+        missed_ticks: MissedTicks,
+    ) -> None:
+        self.arrivals: set[str] = set()  # the queues that have delivered since the watchdog's last check
+        self.turns = 0  # grows whenever events arrive, or one gets its turn
+        self._queues = queues
+        self._active = active
+        self._in_flight = in_flight
+        self._settlement = settlement
+        self._missed_ticks = missed_ticks
+        self._admitted: dict[str, QueueState] = {}  # the queues that admitted events in this iteration of the loop
+
+    # 1. Receive
+
+    def receive(self, deliveries: list[Delivery]) -> None:
+        """Records the delivered events, and passes them to their gates, which call ``admit``."""
+        self.turns += 1
+        queue = None
+        in_doubt: dict[QueueState, list[InFlightEvent]] = {}
+        for delivery in deliveries:
+            if queue is None or queue.name != delivery.queue:
+                queue = self._queues[delivery.queue]
+                queue.paused = False
+                self._active.add(queue)
+                self.arrivals.add(queue.name)
+            event = self._in_flight.arrived(delivery)
+            is_new = event.state is InFlightState.WAITING  # otherwise it has run here before a connection was lost
+            if is_new and delivery.is_duplicate and h.BURYING not in delivery.message.headers:
+                self._settlement.replaced(event)
+            elif is_new and queue.recovery.is_in_doubt(event):
+                in_doubt.setdefault(queue, []).append(event)
+            elif is_new and queue.prefetch is None:
+                # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
+                # loop.
+                self._settlement.give_back([event])
+            elif not delivery.named and queue.declaration.once and h.KEY not in delivery.message.headers:
+                # once=True deduplicates by id, so the event needs a stable one.
+                self._settlement.give_id(event)
+            else:
+                queue.gate.arrived(event)
+        for queue, events in in_doubt.items():
+            queue.recovery.examine(events)
+
+    # 2. Admit
+
+    def admit(self, event: InFlightEvent) -> None:
+        """Has an event whose turn has come wait for an executor, unless it must not run now. A redelivered event that
+        is still running here goes on running."""
+        self.turns += 1
+        delivery = event.delivery
+        queue = self._queues[delivery.queue]
+        declared = queue.declaration
+        if event.state is InFlightState.RUNNING:
+            return
+        if event.state is InFlightState.SETTLED:  # it has ended while its delivery was invalid
+            self._settlement.resume(event)
+            return
+        if h.BURYING in delivery.message.headers:
+            self._settlement.resume_burial(event)
+            return
+        if len(delivery.message.body) > declared.max_bytes:
+            self._settlement.too_large(event, declared.max_bytes)
+            return
+        if queue.recovery.divert(event):
+            return
+        if queue.after_outage and delivery.returns == 0:
+            queue.after_outage = False
+        if declared.schedule is not None and self._missed_ticks.drop_if_replaced(event, queue):
+            return
+        # In an executor such an event would count as a start, and delay the other jobs.
+        if declared.jobs and queue.gate.has_rate and (why := _why_newer(event, declared.jobs)):
+            self._settlement.needs_newer_code(event, why)
+            return
+        if delay := queue.recovery.start_delay(event):
+            self._settlement.postpone(event, delay)
+            return
+        if (duplicate := queue.gate.add(event)) is not None:
+            self._settlement.replaced(duplicate)
+        if not self._admitted:
+            asyncio.get_running_loop().call_soon(self._feed)
+        self._admitted[queue.name] = queue
+
+    # 3. Dispatch
+
+    def _feed(self) -> None:
+        """Tells the pools that events wait, once for all that have arrived together. A pool's ``Dispatcher`` takes as
+        many from each queue's gate as its executors have room for, and the pool then calls ``dispatch``."""
+        queues = self._admitted.values()
+        self._admitted = {}
+        for queue in queues:
+            for event, delay in queue.gate.take_postponed():
+                self._settlement.postpone(event, delay)
+        for feed in dict.fromkeys(queue.feed for queue in queues):  # the queues of a pool share one
+            feed()
+
+    def dispatch(
+        self, queue: QueueState, events: list[InFlightEvent], executor: ExecutorProcess, work: Work, not_sent: NotSent
+    ) -> None:
+        """Sends ``work``, which has these events of the queue, to the executor that the pool has chosen."""
+        queue.recovery.send(executor, events, work, not_sent)
+        if saved_up := queue.gate.saved_up(events[0]):
+            self._settlement.give_back(queue.withdraw(saved_up.__contains__))
+
+    # 4. Settle
+
+    def settle(self, queue: QueueState, events: list[InFlightEvent], outcome: Done | Failed) -> None:
+        """Takes the outcome that an executor has reported for these events of the queue.
+
+        The ``Settlement`` acknowledges a success. After a failure it has the broker store a retry or a dead letter,
+        as ``policy.verdict`` decides. Then it tells the gate, which admits the next event of the key. The run time
+        goes into the queue's prefetch, so the broker delivers about a second of further work, and the cycle begins
+        again.
+        """
+        self._settlement.settle(events, outcome)
+        queue.timing.add(outcome.seconds, len(outcome.places))
+
+
+def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
+    """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
+    job is left to an executor, which ends it."""
+    headers = event.delivery.message.headers
+    name, deadline = h.name_of(headers), h.moment(headers, h.DEADLINE)
+    if not name or (deadline is not None and deadline <= time.time()):
+        return ""
+    return why_newer(headers, jobs[name].version if name in jobs else None)
