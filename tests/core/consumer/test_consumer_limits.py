@@ -1,6 +1,7 @@
 """Queues with limits, in a real consumer."""
 
 import importlib
+import json
 import signal
 import time
 from itertools import combinations
@@ -100,6 +101,37 @@ def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, d
         )
         assert simulated.broker.cancel("pages", running.event, True)
     simulated.until(lambda: 1 in simulated.ns())
+
+
+@pytest.mark.slow
+def test_a_reload_adds_and_removes_a_rate_beside_an_order_and_refuses_to_remove_the_order(stage):
+    def reload(expected, **options):
+        (stage.folder / "options.json").write_text(json.dumps(options))
+        count = stage.log().count(expected)
+        consumer.send_signal(signal.SIGHUP)
+        stage.until(lambda: stage.log().count(expected) > count)
+
+    def limits():
+        (report,) = stage.broker.reports({"changing": 0}, PATIENCE)
+        return report.limited
+
+    (stage.folder / "options.json").write_text(json.dumps({"order_by": "n"}))
+    stage.publish("changing", {"n": 1}, headers={h.KEY: "1"})
+    consumer = stage.consumer("--queue", "changing", app="tests.apps.changing_options")
+    stage.until(lambda: stage.ns() == [1])
+
+    reload("loaded the new code", order_by="n", rate="1/h")
+    for number in (2, 3):
+        stage.publish("changing", {"n": number}, headers={h.KEY: str(number)})
+    stage.until(lambda: 2 in stage.ns())
+    assert limits().interval == 3600
+    assert stage.ns("begin") == [1, 2]
+
+    reload("loaded the new code", order_by="n")
+    stage.until(lambda: stage.ns() == [1, 2, 3])
+    assert limits() is None
+
+    reload("order_by of the queue 'changing' has changed: restart the consumer")
 
 
 def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) -> None:

@@ -266,22 +266,20 @@ class Consumer:
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
-        needs a restart: another broker, or a queue that has gained or lost its order or its limits."""
+        needs a restart: another broker, or options that the gate of a queue cannot take."""
         if self._executors.has_other_broker(declared):
             raise SettingsError("the broker's URL or its secrets file has changed: restart the consumer")
         queues = chosen(declared, self._options.queues)
         require_support(queues, self._broker)
         for queue in queues:
             before = self._deliveries.queues.get(queue.name)
-            if before is None:
+            if before is None or before.gate.can_change(queue):
                 continue
             if before.declaration.ordered != queue.ordered:
                 raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: restart the consumer")
-            had_keys, had_limits = before.declaration.keys is not None, before.declaration.throttle is not None
-            if (had_keys, had_limits) != (queue.keys is not None, queue.throttle is not None):
-                raise DeclarationError(
-                    f"the queue {queue.name!r} has keys or limits now, or has lost them: restart the consumer"
-                )
+            raise DeclarationError(
+                f"the queue {queue.name!r} has keys or limits now, or has lost them: restart the consumer"
+            )
         self._declared = declared
         return queues
 

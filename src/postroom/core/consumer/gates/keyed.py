@@ -42,17 +42,24 @@ class KeyedGate(Gate):
         self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
     ) -> None:
         super().__init__(queue, on_turn)
-        throttle = queue.declaration.throttle
         self._order = KeyOrder(on_turn, on_retrying) if queue.declaration.ordered else None
-        self._limits = None if throttle is None else RateLimits(throttle)
-        self.delays_starts = self._order is not None or self._limits is not None
-        self.sends_ahead = self._limits is None  # what is sent ahead would count as running
-        self.has_rate = throttle is not None and throttle.interval > 0
+        self._limits: RateLimits | None = None
+        self.change(queue.declaration)
+
+    def can_change(self, declaration: QueueDeclaration) -> bool:
+        return declaration.keys is not None and declaration.ordered == (self._order is not None)
 
     def change(self, declaration: QueueDeclaration) -> None:
-        if declaration.throttle is not None and self._limits is not None:
-            self._limits.change(declaration.throttle)
-            self.has_rate = declaration.throttle.interval > 0
+        throttle = declaration.throttle
+        if throttle is None:
+            self._limits = None
+        elif self._limits is None:
+            self._limits = RateLimits(throttle)
+        else:
+            self._limits.change(throttle)
+        self.delays_starts = self._order is not None or throttle is not None
+        self.sends_ahead = throttle is None  # what is sent ahead would count as running
+        self.has_rate = throttle is not None and throttle.interval > 0
 
     def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
         """Returns None if the queue is unordered, or the event has no key."""
