@@ -72,6 +72,17 @@ def test_values_are_compared_exactly_and_with_their_types(postroom):
     assert not find_jobs(ship, {"order.customer": UUID(int=2)})
 
 
+def test_a_value_is_converted_as_for_enqueue(postroom):
+    @job
+    def ship(order: Order | None, parcel: UUID, notes: dict[str, Decimal]) -> None: ...
+
+    code = UUID(int=0xABC)
+    wanted = ship.enqueue(Order(code, Decimal(1)), code, {"tip": Decimal("2.50")})
+    ship.enqueue(None, UUID(int=1), {})
+    for arguments in ({"parcel": str(code).upper()}, {"order.customer": code.hex}, {"notes.tip": "2.5"}):
+        assert ids(find_jobs(ship, arguments)) == {wanted}
+
+
 def test_a_job_on_a_shared_queue_finds_its_own_calls(postroom):
     mails = Queue("mails")
 
@@ -165,6 +176,10 @@ def test_jobs_in_the_outbox_are_not_reported_as_absent(anywhere, monkeypatch):
     ("options", "says"),
     [
         ({"arguments": {"costumer": 7}}, "no argument 'costumer'.*customer"),
+        ({"arguments": {"customer": "7"}}, "'customer' does not fit the annotation int"),
+        ({"arguments": {"order.custmer": 7}}, "'order' has no field 'custmer'.*customer"),
+        ({"arguments": {"order.customer": 7}}, "does not fit the annotation UUID"),
+        ({"arguments": {"customer.id": 7}}, "'customer' has no field 'id'"),
         ({"arguments": 7}, "by their names"),
         ({"states": "done"}, "give some of delayed, ready"),
         ({"limit": 0}, "limit is 0"),
@@ -173,7 +188,7 @@ def test_jobs_in_the_outbox_are_not_reported_as_absent(anywhere, monkeypatch):
 )
 def test_a_mistake_is_refused_instead_of_finding_nothing(postroom, options, says):
     @job
-    def remind(customer: int) -> None: ...
+    def remind(customer: int, order: Order | None = None) -> None: ...
 
     with pytest.raises(PostroomError, match=says):
         find_jobs(remind, **options)

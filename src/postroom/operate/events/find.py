@@ -104,8 +104,8 @@ def find_jobs(
     Raises:
         UnknownQueue: No queue has this name.
         BrokerError: The broker is unavailable.
-        PostroomError: The job has no such argument, a value is a secret, an option is invalid, or the call would
-            block a running event loop.
+        PostroomError: The job has no such argument or field, a value is a secret or does not fit its annotation, an
+            option is invalid, or the call would block a running event loop.
     """
     refuse_on_a_loop("find_jobs", "afind_jobs")
     return _Finder(registry.find_route(queue), arguments, states, limit, timeout).find()

@@ -1,10 +1,10 @@
 """Compares the arguments of stored jobs with the values that ``find_jobs`` was given. It decrypts no secret."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from postroom.base.signals import NeedsNewerCode
-from postroom.base.system.annotations import signature
+from postroom.base.system.annotations import signature, type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.encryption import masked_json
@@ -12,8 +12,9 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.secret import MASK, attributes_of, secrets_in
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Route
-from postroom.errors import PostroomError, did_you_mean
+from postroom.errors import PostroomError
 
+from .find_annotations import annotations_at, as_annotated, fields_in
 from .search import SearchHit
 
 _MISSING: Final = object()
@@ -36,9 +37,16 @@ class ArgumentFilter:
         self._defaults = {given.name: given.default for given in parameters if given.default is not given.empty}
         # The payload of a flow with one parameter is that argument itself.
         self._only_name = parameters[0].name if self.is_flow and len(parameters) == 1 else None
-        names = _field_names(queue.payload) if function is None else [parameter.name for parameter in parameters]
-        _check(what, wanted, names)
-        self._wanted = [(path.split("."), value, _as_json(value)) for path, value in wanted.items()]
+        if function is None:
+            arguments = fields_in(queue.payload)
+        else:
+            arguments = {parameter.name: _annotation_of(function, parameter.name) for parameter in parameters}
+        _check(what, wanted)
+        self._wanted: list[tuple[list[str], list[Any], Any]] = []
+        for path, value in wanted.items():
+            annotations = [Any] if arguments is None else annotations_at(what, path, arguments)
+            values = [value, *as_annotated(what, path, value, annotations)]
+            self._wanted.append((path.split("."), values, _as_json(value)))
 
     def matches(self, hit: SearchHit) -> bool | None:
         """Returns whether the job has the wanted values, as its function gets them or as they are stored. Returns
@@ -50,9 +58,10 @@ class ArgumentFilter:
             return None
         decoded = self._decoded(hit)
         is_known = True
-        for path, value, json_value in self._wanted:
+        for path, values, json_value in self._wanted:
             stored_value = _value_at(stored, path)
-            if _equal(stored_value, json_value) or _equal(_value_at(decoded, path), value):
+            decoded_value = _value_at(decoded, path)
+            if _equal(stored_value, json_value) or any(_equal(decoded_value, value) for value in values):
                 continue
             if MASK not in repr(stored_value) and (decoded is not _MISSING or stored_value is not _MISSING):
                 return False
@@ -86,23 +95,17 @@ class ArgumentFilter:
         return {**self._defaults, **payload} if isinstance(payload, dict) else payload
 
 
-def _field_names(payload_type: Any) -> Collection[str] | None:
-    """Returns the fields of a payload's type, or None if it may have any."""
-    if hasattr(payload_type, "__required_keys__"):
-        return [*payload_type.__required_keys__, *payload_type.__optional_keys__]
-    for attribute in ("__struct_fields__", "__dataclass_fields__", "model_fields"):
-        if hasattr(payload_type, attribute):
-            return list(getattr(payload_type, attribute))
-    return None
+def _annotation_of(function: Callable[..., Any], name: str) -> Any:
+    try:
+        return type_hint(function, name)
+    except NameError:
+        return Any
 
 
-def _check(what: str, wanted: object, names: Collection[str] | None) -> None:
+def _check(what: str, wanted: object) -> None:
     if not isinstance(wanted, Mapping) or not all(isinstance(path, str) for path in wanted):
         raise PostroomError(f'{what} takes arguments by their names, such as {{"customer": 7}}')
     for path, value in wanted.items():
-        name = path.partition(".")[0]
-        if names is not None and name not in names:
-            raise PostroomError(f"{what}: there is no argument {name!r}{did_you_mean(name, list(names))}")
         if list(secrets_in(value)):
             raise PostroomError(f"{what}: {path!r} is a secret, which is stored encrypted; give another argument")
 
