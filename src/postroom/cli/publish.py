@@ -12,7 +12,7 @@ from typing import Any
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
-from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.codec import BadBody, parse_exactly
 from postroom.base.wire.encryption import has_key
 from postroom.core.publish.messages import PublishOptions, content_of_json, message_of
 from postroom.core.publish.publish import publish_json, send
@@ -64,7 +64,7 @@ def run(args: Any) -> None:
             show(UNENCRYPTED, file=sys.stderr)
     if args.json not in (None, "-"):
         try:
-            payload = parse(args.json.removeprefix("\ufeff").encode())
+            payload = parse_exactly(args.json.removeprefix("\ufeff").encode())
         except BadBody as error:
             raise PostroomError(
                 f"that is not JSON: {error}. It was {args.json[:80]!r}; quote it for the shell"
@@ -123,7 +123,7 @@ def _publish(route: Route[Any], window: Lines, args: Any, before: int) -> int:
     bad = ""
     for number, line in window:
         try:
-            payload = parse(line)
+            payload = parse_exactly(line)
             messages.append(message_of(route, content_of_json(route, payload), options))
         except BadBody as error:
             bad = f"line {number}: not JSON: {error}" + (f"; {EACH_LINE}" if "truncated" in str(error) else "")

@@ -1,7 +1,9 @@
 """Every way of starting a job makes its message in the same way."""
 
 import time
+from dataclasses import dataclass
 from datetime import timedelta
+from decimal import Decimal
 
 import pytest
 
@@ -11,7 +13,7 @@ from postroom.base.wire.message import Message
 from postroom.core.executor.executor import declaration_of
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import broker
-from postroom.errors import PostroomError, WrongPayload
+from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.operate.events.dead import replace_dead_letter
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -32,6 +34,39 @@ def test_a_tick_has_the_version_and_the_keys_of_a_call(postroom):
     of_release_0_5 = Message("tick", b'{"due":"2026-01-01T00:00:00Z"}', {}, time.time())
     assert registry.assignments()["report"].decode(of_release_0_5, time.time) == {}
     assert upgraded == []
+
+
+def test_a_typed_number_keeps_its_digits(postroom):
+    seen = []
+
+    @job
+    def pay(amount: Decimal, rate: float, note) -> None:
+        seen.append((amount, rate, note))
+
+    typed = '{"amount": 12345678901234567.89, "rate": 0.50, "note": [1e3]}'
+    replace_dead_letter(broker(), "pay", Message("dead", b"{}", {}, time.time()), typed)
+    postroom.drain()
+    assert seen == [(Decimal("12345678901234567.89"), 0.5, [1000.0])]
+
+
+@dataclass
+class Paid:
+    reference: str
+
+
+@dataclass
+class Declined:
+    reason: str
+
+
+def test_the_refusal_of_a_union_names_the_remedy():
+    def record(outcome: Paid | Declined) -> None: ...
+
+    def settle(run: Run, outcome: Paid | Declined) -> None: ...
+
+    for declare, function in ((job, record), (flow, settle)):
+        with pytest.raises(DeclarationError, match="Structs with tag=True, or pydantic models with a discriminator"):
+            declare(function)
 
 
 def test_an_edit_is_a_call(postroom):

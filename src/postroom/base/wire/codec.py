@@ -183,7 +183,8 @@ class Codec(Generic[P]):
                 self._decode = msgspec.json.Decoder(type, dec_hook=_build).decode
                 refuse_unknown(type)
         except (TypeError, RuntimeError) as error:
-            raise DeclarationError(f"{name_of(type)} cannot be a payload type: {error}") from error
+            hint = union_hint(str(error))
+            raise DeclarationError(f"{name_of(type)} cannot be a payload type: {error}{hint}") from error
         except NameError as error:
             raise DeclarationError(
                 f"{name_of(type)} cannot be a payload type: {error}; annotations are read when the queue is "
@@ -436,6 +437,13 @@ def _as_declared(sent: Any, arriving: Any) -> Any:
     return sent
 
 
+def union_hint(problem: str) -> str:
+    """Returns the remedy to append if msgspec has refused a union of classes with fields, or else an empty string."""
+    if "union" not in problem or not any(kind in problem for kind in ("dataclass", "Struct", "TypedDict")):
+        return ""
+    return ". To tell the classes apart, use msgspec Structs with tag=True, or pydantic models with a discriminator"
+
+
 def refuse_unknown(type: Any) -> None:
     """Raises DeclarationError for a class that msgspec accepts as a type, but could decode only with a hook."""
 
@@ -558,3 +566,15 @@ def name_of(type: Any) -> str:
 
 parse = Codec[Any](Any).decode_as_stored
 """Parses a body into plain JSON values, in which secrets stay encrypted. Raises BadBody."""
+
+
+def parse_exactly(body: bytes) -> Any:
+    """Parses JSON in order to encode it again. A number that a float would change stays raw JSON, so that a
+    ``Decimal`` gets its digits. Raises BadBody."""
+    parse(body)  # It explains what is no JSON.
+    return msgspec.json.Decoder(float_hook=_exact_number).decode(body)
+
+
+def _exact_number(text: str) -> float | msgspec.Raw:
+    number = float(text)
+    return number if repr(number) == text else msgspec.Raw(text)

@@ -15,7 +15,7 @@ from postroom.base.signals import Bury, NeedsNewerCode
 from postroom.base.system.annotations import type_hint
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import arguments_type, decoded_by_pydantic
+from postroom.base.wire.codec import arguments_type, decoded_by_pydantic, union_hint
 from postroom.base.wire.decodable import trouble
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
@@ -79,7 +79,7 @@ def payload_type(what: str, function: Callable[..., Any], signature: inspect.Sig
         problem = str(error)
     if problem:
         given = [part for name in parameters for part in (parameters[name].default, *get_args(annotations[name]))]
-        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else ""
+        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else union_hint(problem)
         raise DeclarationError(f"the arguments of {what} must be JSON, such as ids: {problem}{hint}")
     return payload
 

@@ -15,7 +15,7 @@ from msgspec import Struct
 from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.codec import BadBody, parse_exactly
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
@@ -266,7 +266,7 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
             "rewind the flow"
         )
     try:
-        data = parse(payload.encode())
+        data = parse_exactly(payload.encode())
     except BadBody as error:
         raise WrongPayload(f"this is not JSON: {error}") from error
     own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
