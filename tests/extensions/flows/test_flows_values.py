@@ -6,7 +6,9 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from enum import Enum, Flag, StrEnum
 from functools import partial
+from typing import Literal, TypedDict
 from uuid import UUID
 
 import pydantic
@@ -19,7 +21,7 @@ from postroom import Queue, event_status, flow, notify_flow, queue_json_publish
 from postroom.base.wire.values import ANY
 from postroom.errors import DeclarationError
 from postroom.extensions.flows.functions import result_type
-from tests.extensions.flows.effects import broken, do, effects, result_of
+from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
 
 
 class Item(pydantic.BaseModel):
@@ -146,6 +148,126 @@ def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postr
     sell.enqueue(True)
     with pytest.raises(DeclarationError, match="would arrive as plain JSON"):
         postroom.drain()
+
+
+class Answer(Enum):
+    NO = "no"
+
+
+class Colour(StrEnum):
+    RED = "red"
+
+
+class Right(Flag):
+    READ = 1
+    WRITE = 2
+
+
+@dataclass
+class Refused:
+    reason: str
+
+
+class Delivery(TypedDict):
+    day: date
+    parcels: int
+
+
+def returning(annotation, value):
+    """Returns a step. Each call gives the same step, as if a deploy had changed it."""
+
+    def step():
+        effects.append("charged")
+        return value
+
+    step.__annotations__["return"] = annotation
+    return step
+
+
+@pytest.mark.parametrize("member", [Answer.NO, Colour.RED, Right.READ | Right.WRITE])
+def test_an_enum_arrives_although_the_annotation_cannot_be_read(postroom, member):
+    @flow("shop")
+    def sell(run):
+        alone = run.step(returning("Unknown", member))
+        listed = run.step(returning("list[Unknown]", [member]))
+        run.sleep(1)
+        return alone is member and listed[0] is member
+
+    assert result_of(postroom, "shop") is True
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "arrives"),
+    [
+        (Refused, {"reason": "no"}, Refused("no")),
+        (Paid | Refused, {"reason": "no"}, Refused("no")),
+        (list[Paid | Refused], [{"day": "2026-01-02"}, Refused("no")], [Paid(date(2026, 1, 2)), Refused("no")]),
+        (Paid | Refused | Literal["later"], "later", "later"),
+        (Paid | Refused | dict, {"reason": "no"}, {"reason": "no"}),
+        (Paid, None, None),
+        (str, 7, 7),
+        (list[str], [7], [7]),
+        (Delivery, {"parcels": "two"}, {"parcels": "two"}),
+    ],
+)
+def test_plain_json_is_converted_to_a_class_that_it_fits(postroom, annotation, value, arrives):
+    seen = []
+    flow("shop")(lambda run: seen.append(run.step(returning(annotation, value))))
+    result_of(postroom, "shop")
+    assert seen == [arrives]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Paid, {"reason": "no"}),
+        (date, "soon"),
+        (list[Paid] | None, [{"reason": "no"}]),
+        (Delivery, {"day": "soon", "parcels": 2}),
+        (Paid | Declined, {"day": "2026-01-02"}),
+        (Paid | Refused, {"reason": "no", "code": 51}),
+        ("Unknown", {Answer.NO: 1}),
+    ],
+)
+def test_plain_json_never_stands_in_for_a_class(postroom, annotation, value):
+    @flow
+    def sell(run, uses: bool):
+        result = run.step(returning(annotation, value))
+        return uses and bool(result)
+
+    assert sell.result(sell.enqueue(False)) is False
+    sell.enqueue(True)
+    with pytest.raises(DeclarationError, match="is done, but its result cannot be used"):
+        postroom.drain()
+
+
+@pytest.mark.parametrize(
+    ("value", "corrected", "is_read"),
+    [
+        (Refused("no"), Refused | None, True),
+        (Refused("no"), Paid | Refused, True),
+        (Refused("no"), Paid, False),
+        (Declined(date(2026, 1, 2)), Paid | Declined, False),
+        (object(), Refused | None, False),
+    ],
+)
+def test_a_corrected_annotation_reads_a_lost_result(postroom, value, corrected, is_read):
+    annotation = "Unknown"
+    sell = flow("shop")(lambda run: run.step(returning(annotation, value)) == value)
+    flow_id = sell.enqueue()
+    postroom.drain(raises=False)
+    has_json = type(value) is not object
+    assert ("correct the step's return annotation and requeue" in sell.status(flow_id).error) == has_json
+    annotation = corrected
+    requeue("shop")
+    postroom.drain(raises=False)
+    status = sell.status(flow_id)
+    assert effects == ["charged"]
+    if is_read:
+        assert status.result is True
+    else:
+        assert status.state == "dead"
+        assert ("present annotation cannot read it either" in status.error) == has_json
 
 
 def name_types(*days: date, **urls: pydantic.HttpUrl) -> list[str]:

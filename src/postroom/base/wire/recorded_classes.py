@@ -1,13 +1,17 @@
 """Stores the result of a step whose annotation the codec cannot decode, such as a union of dataclasses.
 
 Such a step is not refused, because its flow may never use the result. Instead, its shape records the class at each
-place of the value. Only a class that the annotation names is ever built. A value with any other object is not stored.
+place of the value. Only a class that the annotation names is ever built, and the member of an enum is looked up. A
+value with any other object is not stored.
 """
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from functools import lru_cache, partial
+from pkgutil import resolve_name
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -16,13 +20,26 @@ from msgspec import Struct
 from postroom.base.system.annotations import field_types
 from postroom.errors import DeclarationError
 
-from .codec import TOO_DEEP, BadBody, fields_of, name_of, to_json
+from .codec import (
+    TOO_DEEP,
+    BadBody,
+    arguments_type,
+    decoded_by_pydantic,
+    fields_of,
+    is_pydantic,
+    name_of,
+    parse,
+    to_json,
+)
 from .reply import WrongReply
 from .secret import is_secret_type
-from .values import ValueType, shape_of
+from .stand_ins import has_stand_in
+from .values import UncheckedType, ValueType, alternatives, shape_of
 
 _CLASSES: Final = "classes"
 """The key that is added to a shape. Release 0.5 ignores it."""
+
+_UNCLEAR: Final = "its fields do not match exactly one of the annotated classes"
 
 _CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
     **{kind.__name__: kind for kind in (list, tuple, dict, Counter, OrderedDict)},
@@ -32,12 +49,15 @@ _CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
 
 class _Place(Struct, omit_defaults=True):
     """A container, whose ``items`` are listed by position, or an instance of the class ``cls``. If the codec cannot
-    decode that class either, ``fields`` has the shapes of its fields."""
+    decode that class either, ``fields`` has the shapes of its fields. ``enum`` is the import path of an enum that the
+    annotation does not name, and ``member`` is empty for a combination of flags."""
 
     container: str = ""
     items: "dict[int, _Place]" = {}
     cls: str = ""
     fields: dict[str, str] | None = None
+    enum: str = ""
+    member: str = ""
 
 
 def value_type(annotation: Any) -> ValueType:
@@ -52,18 +72,25 @@ _type_of_class: Final = lru_cache(1000)(value_type)
 
 
 class RecordedClasses(ValueType):
-    """The type of such a result. ``problem`` says why the codec cannot decode ``annotation``. A checkpoint without
-    recorded classes is decoded as if the step had no annotation."""
+    """The type of such a result. ``problem`` says why the codec cannot decode the annotation ``declared``, which is
+    ``Any`` if it cannot be read. A checkpoint without recorded classes is decoded as if the step had no
+    annotation."""
 
-    def __init__(self, annotation: Any, problem: str) -> None:
+    def __init__(self, declared: Any, problem: str) -> None:
         super().__init__(Any)
+        self.declared = declared
         self.problem = problem
-        self._classes = _classes_in(annotation)
+        self._classes = _classes_in(declared)
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
         body, shape = super().encode(value, max_bytes, subject)
         try:
+            if has_stand_in(value, self.declared):
+                value = from_plain_json(self, body)
+                body, shape = super().encode(value, max_bytes, subject)
             place = self._place_of(value, max_bytes)
+        except BadBody as error:
+            raise WrongReply(f"{subject} does not fit the annotation {self.declared}: {error}") from error
         except RecursionError:
             raise WrongReply(f"{subject} {TOO_DEEP}") from None
         if place is None:
@@ -77,6 +104,8 @@ class RecordedClasses(ValueType):
 
     def _place_of(self, value: Any, max_bytes: int) -> _Place | None:
         """Returns what ``_build`` needs for a value, or None if it arrives without that. Raises WrongReply."""
+        if isinstance(value, dict) and any(isinstance(key, Enum) and key != key.value for key in value):
+            raise WrongReply(f"an enum that is a key in the result would arrive as plain JSON: {self.problem}")
         if container := _container_of(value):
             parts = value.values() if isinstance(value, dict) else value
             places = (self._place_of(part, max_bytes) for part in parts)
@@ -92,6 +121,8 @@ class RecordedClasses(ValueType):
             if types := _types_of_fields(cls):
                 shapes = {name: types[name].encode(getattr(value, name), max_bytes)[1] for name in types}
                 return _Place(cls=cls.__qualname__, fields=shapes)
+        if isinstance(value, Enum) and (place := _place_of_member(value)):
+            return place
         if isinstance(value, str | int | float):
             return None  # It is equal to its JSON.
         raise WrongReply(f"a {name_of(type(value))} in the result would arrive as plain JSON: {self.problem}")
@@ -114,12 +145,76 @@ class RecordedClasses(ValueType):
             items = [self._build(part, place.items.get(position)) for position, part in enumerate(parts)]
             content = dict(zip(data, items, strict=True)) if isinstance(data, dict) else items
             return _CONTAINERS[place.container](content)
+        if place.enum:
+            enum = _enum_at(place.enum)
+            return enum[place.member] if place.member else enum(data)
         cls = self._classes[place.cls]
         if place.fields is None:
             return _type_of_class(cls).decode(to_json(data), "")
         types = _types_of_fields(cls)
         names = types.keys() & data.keys()
         return cls(**{name: types[name].decode(to_json(data[name]), place.fields.get(name, "")) for name in names})
+
+
+def annotation_of(result_type: ValueType) -> Any:
+    return result_type.declared if isinstance(result_type, RecordedClasses) else result_type.annotation
+
+
+def from_plain_json(result_type: ValueType, body: bytes) -> Any:
+    """Decodes JSON whose classes were not recorded. Raises BadBody unless the annotation leaves no doubt about
+    them."""
+    if isinstance(result_type, UncheckedType):
+        raise BadBody("the annotation of such a step is not applied")
+    annotation = annotation_of(result_type)
+    if not isinstance(result_type, RecordedClasses) and not _may_confuse_classes(annotation):
+        return result_type.decode(body, "")
+    data = parse(body)
+    members = alternatives(annotation)
+    if len(members) > 1:
+        return _only_fitting(members, body)
+    if get_origin(members[0]) is list and isinstance(data, list):
+        item_type = value_type(get_args(members[0])[0])
+        return [from_plain_json(item_type, to_json(item)) for item in data]
+    raise BadBody(result_type.problem if isinstance(result_type, RecordedClasses) else _UNCLEAR)
+
+
+def _only_fitting(members: list[Any], body: bytes) -> Any:
+    """Decodes JSON to the only member of a union that it fits, if that keeps all its fields. Raises BadBody."""
+    data = parse(body)
+    values = []
+    for member in members:
+        member_type = value_type(member)
+        if isinstance(member_type, RecordedClasses) and get_origin(member) is not list:  # It may be the right one.
+            raise BadBody(member_type.problem)
+        with suppress(BadBody):
+            values.append(from_plain_json(member_type, body))
+    if len(values) != 1 or (isinstance(data, dict) and not data.keys() <= set(parse(to_json(values[0])))):
+        raise BadBody(_UNCLEAR)
+    return values[0]
+
+
+def _may_confuse_classes(annotation: Any) -> bool:
+    """Returns whether pydantic decodes several classes of the annotation. Of a union, it takes any that fits."""
+    classes = [cls for cls in _classes_in(annotation).values() if is_dataclass(cls) or is_pydantic(cls)]
+    return len(classes) > 1 and decoded_by_pydantic(arguments_type("Result", {"result": annotation}))
+
+
+def _place_of_member(member: Enum) -> _Place | None:
+    """Returns None if other processes cannot import the enum."""
+    enum = type(member)
+    path = f"{enum.__module__}:{enum.__qualname__}"
+    with suppress(LookupError):
+        if _enum_at(path) is enum:
+            return _Place(enum=path, member=member.name if member.name in enum.__members__ else "")
+    return None
+
+
+def _enum_at(path: str) -> type[Enum]:
+    with suppress(ImportError, AttributeError, ValueError):
+        found = resolve_name(path)
+        if isinstance(found, type) and issubclass(found, Enum):
+            return found
+    raise LookupError(f"there is no enum {path}")
 
 
 def _container_of(value: Any) -> str:

@@ -398,11 +398,11 @@ class Execution:
         if row.state == StepState.FAILED:
             self._failed_steps[step.name] = step.reported_name
             self._raise(_failure(row))
-        return self._decoded(row, step.type.decode, source_in(row.source).shape)
+        return self._decoded(row, step.type, source_in(row.source).shape)
 
-    def _decoded(self, row: Row, decode: Callable[[bytes, str], Any], shape: str) -> Any:
+    def _decoded(self, row: Row, declared: ValueType, shape: str) -> Any:
         try:
-            return lost_result.load(row.step, decode, row.body, shape)
+            return lost_result.load(row.step, declared, row.body, shape)
         except BadBody as error:
             raise DeclarationError(
                 f"the stored result of step {row.step!r} of {self._flow} does not fit its annotation: {error}. "
@@ -454,8 +454,8 @@ class Execution:
             if not return_exceptions:
                 self._raise(_failure(failed))
         return [
-            _failure(row) if row.state == StepState.FAILED else self._decoded(row, decode, _shape_of_item(row))
-            for row, decode in zip(rows, items.decoders, strict=True)
+            _failure(row) if row.state == StepState.FAILED else self._decoded(row, declared, _shape_of_item(row))
+            for row, declared in zip(rows, items.result_types, strict=True)
         ]
 
     def _await_running_steps(self, items: Items, name: str) -> None:

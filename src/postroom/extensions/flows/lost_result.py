@@ -1,19 +1,21 @@
 """The result of a step that has finished, but has returned something that cannot be stored.
 
 The step must not run again, and many flows never use what a step returns. So the checkpoint records the problem, and
-the flow gets a stand-in that raises only when it is used. Plain JSON that merely contradicts the annotation, such as
-None for ``str``, is returned as it is.
+the flow gets a stand-in that raises only when it is used. The result's JSON is kept if it has any, so a corrected
+annotation can still read it. None, and a plain value that merely contradicts a plain annotation, such as an integer
+for ``str``, are returned as they are.
 """
 
 import inspect
 import logging
 import sys
-from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
 import msgspec
 
-from postroom.base.wire.recorded_classes import RecordedClasses
+from postroom.base.wire.codec import BadBody
+from postroom.base.wire.recorded_classes import RecordedClasses, annotation_of, from_plain_json
+from postroom.base.wire.stand_ins import has_stand_in
 from postroom.base.wire.values import ANY, StoredValue, ValueType
 from postroom.errors import DeclarationError
 from postroom.extend import is_own_package
@@ -30,6 +32,7 @@ USES: Final = """
 _PREFIX: Final = '{"lost":'
 """Begins the shape of such a result. Release 0.4 ignores this shape, and returns the body."""
 _UNCHECKED: Final = '{"unchecked":true}'
+_REWIND: Final = "run it again with rewind_flow, which repeats its effects"
 
 
 def store(step: str, result_type: ValueType, value: Any, max_bytes: int) -> tuple[bytes, str]:
@@ -42,7 +45,7 @@ def store(step: str, result_type: ValueType, value: Any, max_bytes: int) -> tupl
             "be a step of an async flow, and a generator must be turned into a list"
         )
     stored = stored_value(result_type, value, max_bytes)
-    if stored.problem and _is_plain(value, stored.body):
+    if stored.problem and _is_plain(value, stored.body) and not has_stand_in(value, annotation_of(result_type)):
         log.warning("step %r is done, but %s", step, stored.problem)
         return stored.body, _UNCHECKED
     if stored.problem:
@@ -66,7 +69,9 @@ def stored_value(result_type: ValueType, value: Any, max_bytes: int) -> StoredVa
 def for_parent(stored: StoredValue, result_type: ValueType, value: Any) -> StoredValue:
     """Returns what to store for the result of a child flow. It has no shape, so it is lost if it needs one for its
     classes."""
-    if stored.problem or not isinstance(result_type, RecordedClasses) or ANY.decode(stored.body, "") == value:
+    if stored.problem or not isinstance(result_type, RecordedClasses):
+        return stored
+    if ANY.decode(stored.body, "") == value and not has_stand_in(value, result_type.declared):
         return stored
     return StoredValue(b"null", problem=f"it would arrive as plain JSON: {result_type.problem}")
 
@@ -78,19 +83,33 @@ def checkpoint_of(stored: StoredValue) -> tuple[str, bytes]:
     return stored.shape, stored.body
 
 
-def load(step: str, decode: Callable[[bytes, str], Any], body: bytes, shape: str) -> Any:
+def load(step: str, result_type: ValueType, body: bytes, shape: str) -> Any:
     """Returns the result in a step's checkpoint, or its stand-in. Raises BadBody."""
     if shape.startswith(_PREFIX):
-        return LostResult(step, msgspec.json.decode(shape)["lost"])
-    return ANY.decode(body, "") if shape == _UNCHECKED else decode(body, shape)
+        return _recovered(step, result_type, body, msgspec.json.decode(shape)["lost"])
+    return ANY.decode(body, "") if shape == _UNCHECKED else result_type.decode(body, shape)
+
+
+def _recovered(step: str, result_type: ValueType, body: bytes, problem: str) -> Any:
+    """Returns a lost result if the step's present annotation can read its JSON, and otherwise its stand-in."""
+    if body == b"null":
+        return LostResult(step, problem, f"Correct the step, and {_REWIND}")
+    try:
+        return from_plain_json(result_type, body)
+    except BadBody as error:
+        if str(error) not in problem:
+            problem += f". The present annotation cannot read it either: {error}"
+    advice = "Its JSON is stored, so correct the step's return annotation and requeue the flow"
+    return LostResult(step, problem, f"{advice}. If the value itself is wrong, correct the step and {_REWIND}")
 
 
 class LostResult:
     """Stands for a result that was not stored. Any use of it raises DeclarationError."""
 
-    def __init__(self, step: str, problem: str) -> None:
+    def __init__(self, step: str, problem: str, advice: str) -> None:
         self._step = step
         self._problem = problem
+        self._advice = advice
 
     def __repr__(self) -> str:
         return f"<the lost result of step {self._step!r}>"
@@ -110,8 +129,7 @@ class LostResult:
 
     def _refuse(self, *arguments: object) -> NoReturn:
         raise DeclarationError(
-            f"step {self._step!r} is done, but its result cannot be used: {self._problem}. Correct the step, and "
-            "run it again with rewind_flow, which repeats its effects"
+            f"step {self._step!r} is done, but its result cannot be used: {self._problem}. {self._advice}"
         )
 
 

@@ -19,7 +19,7 @@ from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.step_key import StepKey, item_id
-from postroom.base.wire.values import ANY, in_order, shape_of
+from postroom.base.wire.values import ANY, ValueType, in_order, shape_of
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extend import (
     Attempt,
@@ -63,7 +63,7 @@ Outgoing = tuple[str, Message]
 
 class Items(Struct):
     """The items of a parallel step. ``base``, ``identity``, ``functions`` and ``arguments`` are those of its
-    ``StepCall``, and ``decoders`` turn the results' JSON and shapes into values.
+    ``StepCall``, and ``result_types`` turn the results' JSON and shapes into values.
 
     ``jobs`` has the items that go to the queue of a job or a flow instead of ``queue``, by their number from 1.
     ``using`` is the flow's database."""
@@ -74,7 +74,7 @@ class Items(Struct):
     arguments: Any
     queue: Queue[Any]
     payloads: list[Any]
-    decoders: Sequence[Callable[[bytes, str], Any]]
+    result_types: Sequence[ValueType]
     options: StepOptions
     jobs: dict[int, JobDefinition] = {}
     using: str | None = None
@@ -193,8 +193,8 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
     assignment = find_assignment(queue.name)
-    decode = (ANY if assignment is None else result_type_of_worker(assignment.target)).decode
-    return Items(queue.name, "queue", [], payloads, queue, payloads, [decode] * len(payloads), options)
+    declared = ANY if assignment is None else result_type_of_worker(assignment.target)
+    return Items(queue.name, "queue", [], payloads, queue, payloads, [declared] * len(payloads), options)
 
 
 def of_function(
@@ -273,10 +273,10 @@ def _of_calls(
                 f"{name_of(function)} cannot be a step on other machines: give a function at the top of a module"
             )
     payloads = [Call(paths[call.func], list(call.args), call.keywords, once) for call in calls]
-    decoders = [result_type(call.func).decode for call in calls]
+    types = [result_type(call.func) for call in calls]
     jobs = {item: own_queues[call.func] for item, call in enumerate(calls, 1) if call.func in own_queues}
     queue = definition.steps
-    return Items(base, identity, list(paths), arguments, queue, payloads, decoders, options, jobs, definition.using)
+    return Items(base, identity, list(paths), arguments, queue, payloads, types, options, jobs, definition.using)
 
 
 def publish(items: Items, events: list[Outgoing], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
