@@ -39,8 +39,9 @@ def queue_json_request(
     The event is published at once, even in a transaction. The other parameters and errors are those of
     ``queue_json_publish``.
 
-    Args: timeout: How long to wait, in seconds or as a ``timedelta``, up to a day. A request that has not started by
-    then never runs.
+    Args:
+        timeout: How long to wait, in seconds or as a ``timedelta``, up to a day. A request that has not started by
+            then never runs.
 
     Raises:
         RequestFailed: The worker raised an exception. The request is not retried.

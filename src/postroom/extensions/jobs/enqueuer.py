@@ -76,8 +76,9 @@ class Enqueuer(Generic[P]):
     def enqueue_many(self, calls: Iterable[Any], /) -> list[str]:
         """Enqueues many calls in order, and returns their ids. Raises the errors of ``queue_json_publish_many``.
 
-        Args: calls: A dict or a tuple of arguments for each call. For a flow with one parameter, also the arguments
-        themselves.
+        Args:
+            calls: A dict or a tuple of arguments for each call. For a flow with one parameter, also the arguments
+                themselves.
         """
         refuse_async(f"{self._name}.enqueue_many", "aenqueue_many", self._options.connection)
         messages = self._messages(calls)
