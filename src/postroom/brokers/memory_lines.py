@@ -10,8 +10,8 @@ from operator import attrgetter
 from msgspec import Struct
 
 from postroom.base.wire.message import Headers, Message
+from postroom.brokers.lines.lines import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row
-from postroom.brokers.lines.tree import Arrival, Claimed, Taken
 
 from .lines.subscription import LineStore, Standing
 from .session import Delivery

@@ -9,8 +9,8 @@ import pytest
 
 from postroom.base.policy.key_rules import KeyRules, Throttle, Uniqueness
 from postroom.base.wire import headers as h
+from postroom.brokers.lines.lines import START_TOLERANCE, Arrival, Claimed, Lines
 from postroom.brokers.lines.rows import HEAD, decode_head
-from postroom.brokers.lines.tree import START_TOLERANCE, Arrival, Claimed, Lines
 
 
 def draw_rules(chance):

@@ -5,8 +5,8 @@ import math
 from postroom.base.policy.key_rules import ORDER, QUEUE
 from postroom.base.policy.report import BusyKey, KeyBacklog, KeyWait
 
+from .lines import Lines
 from .rows import Deferral, KeyState
-from .tree import Lines
 
 
 def backlog_of(lines: Lines) -> KeyBacklog:

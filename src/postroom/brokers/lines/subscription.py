@@ -1,4 +1,4 @@
-"""A session's subscription to a queue whose events wait in lines (``brokers/lines/tree.py``).
+"""A session's subscription to a queue whose events wait in lines (``brokers/lines/lines.py``).
 
 Publishers only insert events. Any session files new events into the lines, releases those that it has settled, and
 takes further ones, all in one atomic *round*. The lines are derived from the events, so they are built again whenever
@@ -24,8 +24,9 @@ from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery, KeyDemand
 
 from .backlog import backlog_of
+from .lines import Arrival, Claimed, Lines, Taken
 from .rows import Row, decode_head
-from .tree import DUPLICATES, Arrival, Claimed, Lines, Taken
+from .tree import DUPLICATES
 
 E = TypeVar("E", Arrival, Claimed)
 

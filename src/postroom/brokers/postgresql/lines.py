@@ -14,9 +14,9 @@ import msgspec
 from msgspec import Struct, msgpack
 
 from postroom.base.wire.message import Headers
+from postroom.brokers.lines.lines import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row
 from postroom.brokers.lines.subscription import Conflict, LineStore, Standing
-from postroom.brokers.lines.tree import Arrival, Claimed, Taken
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import decoded

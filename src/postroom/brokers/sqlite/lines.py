@@ -15,9 +15,9 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire.message import Headers
+from postroom.brokers.lines.lines import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import Row
 from postroom.brokers.lines.subscription import LineStore, Standing
-from postroom.brokers.lines.tree import Arrival, Claimed, Taken
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import valid

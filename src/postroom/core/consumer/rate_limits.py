@@ -17,7 +17,7 @@ from typing import Final
 from postroom.base.policy.key_rules import Throttle
 from postroom.base.policy.report import Limited
 from postroom.base.wire import headers as h
-from postroom.brokers.lines.tree import START_TOLERANCE
+from postroom.brokers.lines.lines import START_TOLERANCE
 
 from .in_flight import InFlightEvent
 

@@ -1,0 +1,54 @@
+"""The FIFOs of a line. A long one is stored in pages, so that a round reads and writes only its two ends."""
+
+from typing import Final
+
+from msgspec import msgpack
+
+from .rows import PAGE_SIZE, Entry, Fifo, Line, RowCache
+
+_PAGE: Final = "p"
+_page_decoder: Final = msgpack.Decoder(list[Entry])
+_EMPTY_PAGE: Final = msgpack.encode([])
+
+
+class Fifos:
+    """The FIFOs of the line ``name``, one for each priority that has entries."""
+
+    def __init__(self, rows: RowCache, name: str, line: Line) -> None:
+        self._rows = rows
+        self._name = name
+        self._waiting = line.waiting
+
+    def append(self, priority: int, entry: Entry) -> None:
+        if priority not in self._waiting:
+            self._waiting[priority] = Fifo()
+        fifo = self._waiting[priority]
+        fifo.back.append(entry)
+        if len(fifo.back) == PAGE_SIZE:
+            self._rows.create(self._page_key(priority, fifo.next_page), fifo.back)
+            fifo.back = []
+            fifo.next_page += 1
+
+    def front(self, priority: int) -> list[Entry]:
+        """Returns the first entries of a FIFO, in a list that the caller may change."""
+        fifo = self._waiting[priority]
+        if fifo.front:
+            return fifo.front
+        if fifo.first_page < fifo.next_page:
+            page = self._rows.get(self._page_key(priority, fifo.first_page), _page_decoder, _EMPTY_PAGE)
+            fifo.front = page.copy()
+            page.clear()
+            fifo.first_page += 1
+        else:
+            fifo.front = fifo.back
+            fifo.back = []
+        return fifo.front
+
+    def pop(self, priority: int) -> Entry:
+        entry = self.front(priority).pop(0)
+        if not self._waiting[priority]:
+            del self._waiting[priority]
+        return entry
+
+    def _page_key(self, priority: int, index: int) -> str:
+        return f"{_PAGE}{priority} {index} {self._name}"
