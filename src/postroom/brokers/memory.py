@@ -33,6 +33,7 @@ from .finding import risk
 from .interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from .interface.dead_letters import SweepAction
 from .interface.inspection import Browsed, Figures, found_ready
+from .lines.backlog import with_debounce
 from .lines.subscription import KeyedSubscription
 from .memory_lines import MemoryLines, QueuedEvent, QueueView, StoredLines
 from .pending import Pending
@@ -219,7 +220,9 @@ class MemoryBroker(Broker):
                     return Browsed(EventState.IN_HAND, copied(event.message))
                 due = max(0.0, event.since - self.clock())
                 message = copied(event.message)
-                return Browsed(EventState.DELAYED, message, due) if due else found_ready(message, self.clock())
+                if due:
+                    return Browsed(EventState.DELAYED, message, due)
+                return with_debounce(found_ready(message, self.clock()), state.lines.state, self.clock())
             letters = (letter for letter in reversed(state.dead) if letter.id == event_id)
             return next((Browsed(EventState.DEAD, copied(letter)) for letter in letters), None)
 
@@ -244,7 +247,7 @@ class MemoryBroker(Broker):
             for events in (state.ready, state.delayed):
                 events[:] = [event for event in events if not which(event.message)]
             if any(h.NOT_BEFORE in message.headers for message in deleted):  # its key must not wait for the retry
-                state.lines.clear()
+                state.lines.check_retries()
                 self.wake()
         on_deleted(deleted)
         return len(deleted)
@@ -292,7 +295,8 @@ class MemoryBroker(Broker):
             in_place = [event for _, event in self._retrying_in_place(queue) if which(copied(event.message))]
             for event in in_place:
                 event.message.headers[h.NOT_BEFORE] = 0
-                self.queue(queue).lines.clear()
+            if in_place:
+                self.queue(queue).lines.check_retries()
         self.wake()
         return len(chosen) + len(in_place)
 

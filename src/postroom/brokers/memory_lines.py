@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import count
 from operator import attrgetter
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.lines.lines import Arrival, Claimed, Taken
-from postroom.brokers.lines.rows import HEAD, Row
+from postroom.brokers.lines.events import Arrival, Claimed, Taken
+from postroom.brokers.lines.rows import HEAD, Row, decode_head
 
 from .lines.subscription import LineStore, Standing
 from .session import Delivery
@@ -45,6 +45,19 @@ class StoredLines:
         self.rows.clear()
         self.version = None
 
+    def state(self, key: str) -> bytes | None:
+        return self.rows[key].state if key in self.rows else None
+
+    def check_retries(self) -> None:
+        """Makes the next round check whether the events that lines wait for were cancelled, or made due."""
+        head = decode_head(self.state(HEAD))
+        if head is None:
+            return
+        head.next_timer = 0.0
+        self.rows = {key: row if row.timer is None else Row(key, row.state, 0.0) for key, row in self.rows.items()}
+        self.rows[HEAD] = Row(HEAD, msgpack.encode(head))
+        self.version = next(_versions)
+
 
 class QueueView(Struct, frozen=True):
     """What the lines need to know of a queue. ``held`` has the events of each session."""
@@ -63,7 +76,7 @@ class MemoryLines(LineStore):
     session the holder of an event, and ``wake`` wakes all sessions."""
 
     reconcile_interval = 0.0
-    retry_check = math.inf  # a test's clock would stop at each check, so the broker discards the lines instead
+    retry_check = math.inf  # a test's clock would stop at each check, so the broker asks for them
 
     def __init__(
         self,
@@ -110,7 +123,9 @@ class MemoryLines(LineStore):
 
     def claims(self) -> list[Claimed]:
         return [
-            Claimed(event.number, holder, event.returns, event.message.headers, event.message.published)
+            Claimed(
+                event.number, holder, event.returns, event.message.headers, event.message.published, event.message.id
+            )
             for holder, events in self._view.held.items()
             for event in events
         ]
@@ -122,7 +137,8 @@ class MemoryLines(LineStore):
         if events:
             cursor[""] = b"%d" % events[-1].number
         return [
-            Arrival(event.number, event.message.headers, event.message.published, event.since) for event in events
+            Arrival(event.number, event.message.headers, event.message.published, event.since, event.message.id)
+            for event in events
         ], False
 
     def commit(

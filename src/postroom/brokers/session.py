@@ -24,7 +24,9 @@ class Delivery(Struct, eq=False):
     ``returns`` counts earlier deliveries that were never settled, if the broker tracks them. ``tag`` is private to
     the broker. ``named`` is false if another program published the event without an id; ``message.id`` is then
     different at each delivery. ``epoch`` names the period since the database's latest crash, failover or restore, if
-    the broker detects those. An event that ``is_duplicate`` must not run, because ``unique_by`` keeps another."""
+    the broker detects those. An event that ``is_duplicate`` must not run, because ``unique_by`` keeps another,
+    whose id is ``replaced_by`` if that is known. If the consumer sets ``is_unstarted`` before it settles or returns
+    the event, the delivery uses up no rate."""
 
     queue: str
     message: Message
@@ -33,6 +35,8 @@ class Delivery(Struct, eq=False):
     named: bool = True
     epoch: str = ""
     is_duplicate: bool = False
+    replaced_by: str = ""
+    is_unstarted: bool = False
 
 
 class KeyDemand(Struct, frozen=True):

@@ -9,7 +9,8 @@ import pytest
 
 from postroom.base.policy.key_rules import KeyRules, Throttle, Uniqueness
 from postroom.base.wire import headers as h
-from postroom.brokers.lines.lines import START_TOLERANCE, Arrival, Claimed, Lines
+from postroom.brokers.lines.events import Arrival, Claimed
+from postroom.brokers.lines.lines import START_TOLERANCE, Lines
 from postroom.brokers.lines.rows import HEAD, decode_head
 
 
@@ -129,7 +130,7 @@ class World:
         holder, headers = self.holders.pop(number), self.events[number]
         is_retry = number not in self.duplicates and self.rules.retries_in_place(headers)
         delay = self.chance.choice((0, 3)) if is_retry else 0
-        if delay:
+        if delay and self.rules.ordered:  # a unique key is free again if its retry is replaced
             self.not_before[headers["key"]] = self.now + delay
         self.round(holder, 0, lambda lines: lines.put_back(holder, number, delay=delay))
 
@@ -166,7 +167,7 @@ class World:
         """No event waits beside a free slot."""
         while self.round(holder, 1000):
             pass
-        if not any(uniqueness.debounce for uniqueness in self.rules.unique.values()):
+        if not self.rules.unique:
             assert all(self.obstacle(number) for number in self.events.keys() - self.holders.keys())
 
 

@@ -135,18 +135,30 @@ class KeyRules(Struct, frozen=True):
         """Returns whether the event stays first in its line while it awaits a retry."""
         if self.ordered and h.key(headers) is not None:
             return True
-        uniqueness = self.uniqueness_of(headers)
-        return uniqueness is not None and uniqueness.keep == "first"
+        return self.uniqueness_of(headers) is not None
+
+    def held_line(self, headers: Headers) -> str:
+        """Returns the line that a hold of this event closes: that of its outermost key, or else the queue's."""
+        path = self.path_of(headers)
+        return path[0] if path else QUEUE
+
+    def field_of(self, kind: str) -> str | None:
+        """Returns the payload's field by which this kind of line is named, if that is known."""
+        if kind == TENANT and self.fair:
+            return self.fields.get(h.FAIR_KEY)
+        if kind != QUEUE and kind == self.throttled_level:
+            return self.fields.get(h.LIMIT_KEY)
+        return None
 
 
 def unique_key(headers: Headers) -> UniqueKey | None:
     """Returns the event's deduplication key. Of the waiting events with the same key, only one must run.
 
-    Returns None for an event that must always run: one whose result is awaited; one that cancels another or may
-    expire; and one without a key, from a foreign program or from before ``unique_by`` was set. The key includes the
-    payload's version, because a consumer may be unable to read another version.
+    Returns None for an event that must always run: one whose result is awaited; one that cancels another or only
+    awaits its burial; and one without a key, from a foreign program. The key includes the payload's version, because
+    a consumer may be unable to read another version.
     """
-    if h.awaits_result(headers) or h.CANCELS in headers or h.DEADLINE in headers:
+    if h.awaits_result(headers) or h.CANCELS in headers or h.BURYING in headers:
         return None
     version = h.number(headers, h.VERSION, 1)
     if (key := h.key(headers, h.UNIQUE_KEY)) is not None:

@@ -120,6 +120,8 @@ class KeyWait(StrEnum):
     QUEUE_RATE = "queue rate"
     RETRY = "retry"
     DEBOUNCE = "debounce"
+    HOLD = "hold"
+    """An event of its key has raised ``Retry`` with ``hold=True``."""
 
 
 class BusyKey(Struct, frozen=True):

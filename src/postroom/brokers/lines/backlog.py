@@ -1,12 +1,20 @@
-"""Describes a queue's lines for the reports of its consumers."""
+"""Describes a queue's lines, for the reports of its consumers and for the status of an event."""
 
 import math
+from collections.abc import Callable
 
-from postroom.base.policy.key_rules import ORDER, QUEUE
+from msgspec import msgpack
+
+from postroom.base.policy.key_rules import ORDER, QUEUE, unique_key
 from postroom.base.policy.report import BusyKey, KeyBacklog, KeyWait
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.states import EventState
+from postroom.brokers.interface.inspection import Browsed
 
 from .lines import Lines
-from .rows import Deferral, KeyState
+from .rows import HEAD, Deferral, KeyState, Line, decode_head
+from .tree import leaf
 
 
 def backlog_of(lines: Lines) -> KeyBacklog:
@@ -22,7 +30,9 @@ def backlog_of(lines: Lines) -> KeyBacklog:
 def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
     limits, root = lines.rules.limits(), lines.head.root
     until = None
-    if state.deferral is not None:
+    if state.held_until > lines.now:
+        reason, until = KeyWait.HOLD, state.held_until
+    elif state.deferral is not None:
         reason, until = KeyWait(state.deferral.value), state.deferred_until
     elif 0 < limits[name[:1]][0] <= state.running:
         reason = KeyWait.ORDER if name[:1] == ORDER else KeyWait.LIMIT
@@ -36,3 +46,25 @@ def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
         reason = KeyWait.TURN
     seconds = None if until is None else max(0.0, until - lines.now)
     return BusyKey(name[1:], state.count, state.running, reason, seconds)
+
+
+def with_debounce(found: Browsed, read_row: Callable[[str], bytes | None], now: float) -> Browsed:
+    """Returns a ready event as delayed if it waits out its debounce. ``read_row`` reads a row of its lines."""
+    message = found.message
+    if found.state is not EventState.READY or unique_key(message.headers) is None:
+        return found
+    seconds = _quiet_at(message, read_row) - now
+    return Browsed(EventState.DELAYED, message, seconds) if seconds > 0 else found
+
+
+def _quiet_at(message: Message, read_row: Callable[[str], bytes | None]) -> float:
+    head = decode_head(read_row(HEAD))
+    uniqueness = None if head is None else head.rules.uniqueness_of(message.headers)
+    if head is None or uniqueness is None or not uniqueness.debounce:
+        return 0.0
+    state = read_row(leaf(head.rules.path_of(message.headers)))
+    line = Line() if state is None else msgpack.decode(state, type=Line)
+    if line.kept is not None and line.kept.published >= message.published:
+        return line.deferred_until
+    is_retry = h.GENERATION in message.headers
+    return 0.0 if is_retry else message.published + uniqueness.debounce  # No worker has filed it yet.

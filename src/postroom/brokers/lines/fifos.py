@@ -1,5 +1,6 @@
 """The FIFOs of a line. A long one is stored in pages, so that a round reads and writes only its two ends."""
 
+from itertools import takewhile
 from typing import Final
 
 from msgspec import msgpack
@@ -49,6 +50,35 @@ class Fifos:
         if not self._waiting[priority]:
             del self._waiting[priority]
         return entry
+
+    def priority_of(self, number: int) -> int | None:
+        """Returns the priority at which an event waits. Returns None if it does not, or is deep in a long FIFO."""
+        for priority, fifo in self._waiting.items():
+            if number in fifo.front or number in fifo.back:
+                return priority
+        return None
+
+    def replace(self, priority: int, number: int, other: int) -> None:
+        """Puts another event in the position of one that ``priority_of`` has found."""
+        entries = self._end_with(priority, number)
+        entries[entries.index(number)] = other
+
+    def remove(self, priority: int, number: int) -> None:
+        """Removes an event that ``priority_of`` has found."""
+        self._end_with(priority, number).remove(number)
+        if not self._waiting[priority]:
+            del self._waiting[priority]
+
+    def put_back(self, priority: int, number: int) -> None:
+        """Inserts an event at the front, behind the earlier ones that have been put back."""
+        self._waiting.setdefault(priority, Fifo())
+        front = self.front(priority)
+        earlier = takewhile(lambda entry: isinstance(entry, int) and entry < number, front)
+        front.insert(len(list(earlier)), number)
+
+    def _end_with(self, priority: int, number: int) -> list[Entry]:
+        fifo = self._waiting[priority]
+        return fifo.front if number in fifo.front else fifo.back
 
     def _page_key(self, priority: int, index: int) -> str:
         return f"{_PAGE}{priority} {index} {self._name}"

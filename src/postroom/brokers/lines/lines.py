@@ -11,7 +11,8 @@ costs nothing. Every option is a property of a line:
     order_by     a limit of 1; a retry goes to the front, and closes the line for its delay
     rate         the line is closed for a time after a start
     debounce     the line is closed for a time after an arrival
-    unique_by    the line keeps one event, and moves its rivals to the line of duplicates
+    unique_by    the line keeps one event, also during a retry, and moves its rivals to the line of duplicates
+    hold=True    the line is closed for the time that a Retry names
 
 An event counts as running from ``take`` to ``release``. It may have been cancelled while it waited. Then it is either
 skipped, or taken and released like any other.
@@ -20,21 +21,21 @@ skipped, or taken and released like any other.
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from itertools import takewhile
+from operator import attrgetter
 from typing import Final
 
-from msgspec import Struct, msgpack
+from msgspec import msgpack
 
-from postroom.base.policy.key_rules import QUEUE, TENANT, KeyRules, LinePath, Uniqueness, unique_key
+from postroom.base.policy.key_rules import QUEUE, TENANT, KeyRules, LinePath
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
+from .events import Arrival, Claimed, EventLookup, Taken
 from .rows import (
     PAGE_SIZE,
     Deferral,
     Entry,
-    Fifo,
     Hand,
     Head,
     Held,
@@ -44,9 +45,11 @@ from .rows import (
     RowSource,
 )
 from .tree import DUPLICATES, HAND, LineTree, leaf
+from .unique import UniqueKeys, kept_for
 
 START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
 MAX_TIMERS: Final = 500  # that one call of ``wake`` handles
+MAX_KEPT_TIMERS: Final = 1_000_000  # that outlast a change of the rules
 MAX_SKIPPED: Final = 5000  # cancelled events that one call of ``take`` passes
 
 _CURSOR: Final = "c"
@@ -54,33 +57,6 @@ _CURSOR: Final = "c"
 _hand_decoder: Final = msgpack.Decoder(Hand)
 _cursor_decoder: Final = msgpack.Decoder(dict[str, bytes])
 _EMPTY_DICT: Final = msgpack.encode({})
-
-
-class Arrival(Struct, frozen=True, gc=False):
-    """A committed event that is in no line yet. ``ready_at`` is when it became ready, by the broker's clock."""
-
-    number: int
-    headers: Headers
-    published: float
-    ready_at: float
-
-
-class Claimed(Struct, frozen=True):
-    """An event that the broker has delivered. ``holder`` is its session, or None if it has been returned."""
-
-    number: int
-    holder: int | None
-    returns: int
-    headers: Headers
-    published: float
-
-
-class Taken(Struct, frozen=True, gc=False):
-    """An event to deliver."""
-
-    number: int
-    returns: int
-    is_duplicate: bool
 
 
 class Lines:
@@ -95,7 +71,8 @@ class Lines:
         self._source = source
         self._tree = LineTree(source, rules, head, retry_check)
         self.head = self._tree.head
-        self._exists: dict[int, bool] = {}
+        self._events = EventLookup(source)
+        self._unique = UniqueKeys(self._tree, self._events)
         self._checks_existence = False
 
     @property
@@ -109,12 +86,13 @@ class Lines:
 
     def changes(self) -> list[Row]:
         """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
+        self._unique.store_winners()
         return self._tree.changes()
 
     def begin(self, now: float) -> None:
         """Begins a round at the broker's time ``now``."""
         self._tree.now = now
-        self._exists.clear()
+        self._events.clear()
         self._tree.rows.trim()
 
     def cursor(self) -> dict[str, bytes]:
@@ -135,13 +113,15 @@ class Lines:
 
     def file(self, arrivals: Sequence[Arrival]) -> None:
         """Appends events to their lines, and moves the duplicates among them to ``DUPLICATES``."""
-        arrivals = [arrival for arrival in arrivals if arrival.number not in self.head.inherited]
+        if inherited := self.head.inherited:
+            self.head.inherited = inherited - {arrival.number for arrival in arrivals}
+            arrivals = [arrival for arrival in arrivals if arrival.number not in inherited]
         paths = [self.rules.path_of(arrival.headers) for arrival in arrivals]
         names = {name for path in set(paths) for name in path}
         self._tree.rows.load(names)
         if self.rules.unique:  # a cancelled event must not displace a new one
             rivals = (self._tree.line(name).kept for name in names)
-            self._check_existence([rival.number for rival in rivals if rival is not None])
+            self._events.load(rival.number for rival in rivals if rival is not None)
         for arrival, path in zip(arrivals, paths, strict=True):
             self._file(arrival, self._attach(path))
 
@@ -157,58 +137,22 @@ class Lines:
         return (line.parent, name) if line.parent else (name,)
 
     def _file(self, arrival: Arrival, path: LinePath) -> None:
-        name, headers = leaf(path), arrival.headers
+        headers = arrival.headers
         uniqueness = self.rules.uniqueness_of(headers)
-        if uniqueness is not None and self._settle_rivalry(arrival, name, uniqueness):
-            return
-        self._tree.fifos(name).append(h.priority(headers), arrival.number)
-        self._tree.count(path, 1)
+        is_kept = True
+        if uniqueness is None:
+            self._tree.add(path, h.priority(headers), arrival.number)
+        else:
+            is_kept = self._unique.file(arrival, path, uniqueness)
+        if is_kept and (due := self._due_time(headers)) > self.now:
+            self._tree.await_retry(leaf(path), arrival.number, due)
+        self._tree.offer(leaf(path))
+
+    def _due_time(self, headers: Headers) -> float:
+        """Returns the time for which an event waits in its line, or 0."""
         if h.NOT_BEFORE in headers and self.rules.retries_in_place(headers):
-            self._tree.await_retry(name, arrival.number, h.moment(headers, h.NOT_BEFORE) or 0.0)
-        self._tree.offer(name)
-
-    def _settle_rivalry(self, arrival: Arrival, name: str, uniqueness: Uniqueness) -> bool:
-        """Compares an event with the one that its line keeps, and restarts the debounce. Returns whether the event
-        has found its place: among the duplicates, or in the position of its rival."""
-        line, key = self._tree.line(name), unique_key(arrival.headers)
-        assert key is not None
-        rival = line.kept
-        if rival is not None and (rival.key != key or not self._exists.get(rival.number, True)):
-            rival = None
-        since = arrival.ready_at if rival is None else rival.since
-        is_retry = h.GENERATION in arrival.headers
-        if uniqueness.debounce and not is_retry and line.deferral is not Deferral.RETRY:
-            quiet_at = min(arrival.ready_at + uniqueness.debounce, since + uniqueness.debounce_max)
-            self._tree.defer(name, Deferral.DEBOUNCE, quiet_at)
-        if rival is not None and (uniqueness.keep == "first" or arrival.published < rival.published):
-            self._discard(arrival.number)
-            return True
-        line.kept = Kept(arrival.number, key, arrival.published, since, uniqueness.keep)
-        return rival is not None and self._replace(name, rival.number, arrival)
-
-    def _replace(self, name: str, number: int, arrival: Arrival) -> bool:
-        """Puts an arrival in the position of the waiting event ``number``, or in a higher priority if it has one.
-        Returns False if that event is deep in a long line, where it stays."""
-        line = self._tree.line(name)
-        for priority, fifo in line.waiting.items():
-            entries = fifo.front if number in fifo.front else fifo.back
-            if number not in entries:
-                continue
-            self._discard(number)
-            if h.priority(arrival.headers) <= priority:
-                entries[entries.index(number)] = arrival.number
-            else:
-                entries.remove(number)
-                if not fifo:
-                    del line.waiting[priority]
-                self._tree.fifos(name).append(h.priority(arrival.headers), arrival.number)
-            self._tree.offer(name)
-            return True
-        return False
-
-    def _discard(self, number: int) -> None:
-        self._tree.fifos(DUPLICATES).append(0, number)
-        self.head.duplicates += 1
+            return h.moment(headers, h.NOT_BEFORE) or 0.0
+        return 0.0
 
     # Taking
 
@@ -225,10 +169,16 @@ class Lines:
             self._tree.offer(name)
 
     def _check_retries(self, lines: list[Line]) -> None:
-        existing = self._source.existing([line.retrying for line in lines]) if lines else {}
+        self._events.load(line.retrying for line in lines)
         for line in lines:
-            if line.retrying not in existing or existing[line.retrying].get(h.NOT_BEFORE) == 0:
+            is_made_due = self._events.headers(line.retrying).get(h.NOT_BEFORE) == 0
+            if is_made_due or not self._events.exists(line.retrying):
                 self._tree.end_deferral(line)
+
+    def hold(self, name: str, seconds: float) -> None:
+        """Closes the line of a key for at least so many seconds."""
+        line = self._tree.line(name)
+        line.held_until = max(line.held_until, self.now + seconds)
 
     @property
     def is_startable(self) -> bool:
@@ -243,8 +193,8 @@ class Lines:
         return min(self.head.next_timer, root.next_start if is_throttled else math.inf)
 
     def take(self, holder: int, most: int, skips_cancelled: bool = False) -> list[Taken]:
-        """Hands up to ``most`` events that may start now to a session. Cancelled ones are always skipped if they
-        would use up a rate."""
+        """Hands up to ``most`` events that may start now to a session. Only one that can run uses up a rate:
+        cancelled ones are skipped, and expired ones are handed over without counting."""
         throttle = self.rules.throttle
         self._checks_existence = skips_cancelled or (throttle is not None and throttle.interval > 0)
         taken: list[Taken] = []
@@ -276,11 +226,9 @@ class Lines:
     def take_duplicates(self, holder: int, most: int) -> list[Taken]:
         """Hands up to ``most`` discarded events to a session."""
         taken = []
-        for _ in range(min(most, self.head.duplicates)):
-            number = self._tree.fifos(DUPLICATES).pop(0)
-            assert isinstance(number, int)
-            self.head.duplicates -= 1
-            taken.append(self._hand_over(holder, number, (DUPLICATES,), 0))
+        for number, winner in self._unique.pop_duplicates(most).items():
+            returns = self._hand_over(holder, number, (DUPLICATES,), 0)
+            taken.append(Taken(number, returns, True, winner))
         return taken
 
     def load(self, holder: int, without: Collection[int] = ()) -> int:
@@ -312,43 +260,37 @@ class Lines:
         """Takes the next event below the end of the path ``start``, whose own limit is ignored. Returns none if it
         was cancelled, or if all lines of the chosen priority turn out to be closed."""
         name = leaf(start)
-        priority = self._next_priority(self._tree.line(name))
-        found = self._descend(name, priority, wanted)
+        found = self._descend(name, _next_priority(self._tree.line(name)), wanted)
         if found is None:
             return []
-        number, path = found[0], start + found[1]
+        number, priority, passed = found
+        path = start + passed
         self._tree.count(path, -1)
         taken = []
-        if self._exists.get(number, True):
-            self._start(holder, path)
-            self.head.starts += 1
-            taken.append(self._hand_over(holder, number, path, priority))
-        line = self._tree.line(leaf(path))
-        if line.kept is not None and line.kept.number == number and not (taken and line.kept.keep == "first"):
-            line.kept = None
-        for passed in reversed(found[1]):
-            self._tree.offer(passed)
+        if self._events.exists(number):
+            self._start(holder, number, path)
+            kept = self._unique.start(number, path) if self.rules.unique else None
+            taken.append(Taken(number, self._hand_over(holder, number, path, priority, kept), False))
+        else:
+            self._forget(number, path)
+        self._tree.offer_path(passed)
         return taken
 
-    def _next_priority(self, line: Line) -> int:
-        """Returns the highest priority that has entries. Each fifth start goes to the lower ones."""
-        priorities, start = sorted(line.waiting), self.head.starts + 1
-        while len(priorities) > 1 and start % (IN_A_ROW + 1) == 0:
-            priorities.pop()
-            start //= IN_A_ROW + 1
-        return priorities[-1]
-
-    def _descend(self, name: str, priority: int, wanted: int) -> tuple[int, LinePath] | None:
-        """Removes the first event of this priority from a line or from the open lines below it, and returns it with
-        its path from there. The lines on that path have left their parents."""
-        while priority in self._tree.line(name).waiting:
-            self._look_ahead(self._tree.fifos(name).front(priority), wanted)
-            entry = self._tree.fifos(name).pop(priority)
+    def _descend(self, name: str, offered: int, wanted: int) -> tuple[int, int, LinePath] | None:
+        """Removes the next event from a line or from the open lines below it, as long as the line has entries of the
+        priority for which it was ``offered``. Returns the event with its priority and its path from there. The lines
+        on that path have left their parents."""
+        line = self._tree.line(name)
+        fifos = self._tree.fifos(name)
+        while offered in line.waiting:
+            priority = _next_priority(line)
+            self._look_ahead(fifos.front(priority), wanted)
+            entry = fifos.pop(priority)
             if isinstance(entry, int):
-                return entry, ()
+                return entry, priority, ()
             self._tree.line(entry).offered.discard(priority)
             if self._tree.is_open(entry) and (found := self._descend(entry, priority, wanted)) is not None:
-                return found[0], (entry, *found[1])
+                return found[0], found[1], (entry, *found[2])
         return None
 
     def _look_ahead(self, entries: list[Entry], wanted: int) -> None:
@@ -356,94 +298,141 @@ class Lines:
         if isinstance(entries[0], str):
             if not self._tree.rows.has(entries[0]):
                 self._tree.rows.load(entry for entry in entries[:wanted] if isinstance(entry, str))
-        elif self._checks_existence and entries[0] not in self._exists:
-            self._check_existence([entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int)])
+        elif self._checks_existence and not self._events.is_loaded(entries[0]):
+            self._events.load(entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int))
 
-    def _check_existence(self, numbers: list[int]) -> None:
-        existing = self._source.existing(numbers) if numbers else {}
-        self._exists.update((number, number in existing) for number in numbers)
-
-    def _start(self, holder: int, path: LinePath) -> None:
+    def _start(self, holder: int, number: int, path: LinePath) -> None:
+        has_expired = self._events.has_expired(number, self.now)
         for name in (QUEUE, *path):
-            line, (_, interval) = self._tree.line(name), self._tree.limits[name[:1]]
+            line = self._tree.line(name)
             line.running[holder] = line.running.get(holder, 0) + 1
-            if interval:
-                line.next_start = max(line.next_start, self._tree.now - START_TOLERANCE) + interval
+            if has_expired:
+                continue
+            line.starts += 1
+            if interval := self._interval_of(name):
+                line.next_start = max(line.next_start, self.now - START_TOLERANCE) + interval
+                line.last_start = number
 
-    def _hand_over(self, holder: int, number: int, path: LinePath, priority: int) -> Taken:
+    def _interval_of(self, name: str) -> float:
+        return self._tree.limits[name[:1]][1]
+
+    def _hand_over(self, holder: int, number: int, path: LinePath, priority: int, kept: Kept | None = None) -> int:
+        """Makes a session the holder of an event, and returns how often it was delivered in vain."""
         returns = self.head.returns.pop(number, 0)
         self.head.holders.add(holder)
-        self.hand(holder)[number] = Held(path, priority, returns)
-        return Taken(number, returns, path == (DUPLICATES,))
+        self.hand(holder)[number] = Held(path, priority, returns, kept)
+        return returns
 
     # Releasing
 
     def release(self, holder: int, deleted: Iterable[int]) -> None:
         """Forgets events of a session that have left the queue."""
         for number, held in self._let_go(holder, deleted):
-            line = self._tree.line(leaf(held.path))
-            if line.kept is not None and line.kept.number == number:
-                line.kept = None
+            self._forget(number, held.path)
             self._tree.offer_path(held.path)
 
+    def _forget(self, number: int, path: LinePath) -> None:
+        self.head.inherited.discard(number)
+        line = self._tree.line(leaf(path))
+        if line.kept is not None and line.kept.number == number:
+            line.kept = None
+
     def refund(self, holder: int, numbers: Iterable[int]) -> None:
-        """Gives the rates back the starts of held events that could not run."""
+        """Gives the rates back the starts of held events that have not run, unless a later start has followed."""
         hand = self.hand(holder)
-        for path in (hand[number].path for number in numbers if number in hand):
-            for name in () if path == (DUPLICATES,) else (QUEUE, *path):
-                if interval := self._tree.limits[name[:1]][1]:
-                    self._tree.line(name).next_start -= interval
+        for number in numbers:
+            path = hand[number].path
+            if path == (DUPLICATES,):
+                continue
+            for name in (QUEUE, *path):
+                line = self._tree.line(name)
+                if line.last_start == number:
+                    line.next_start -= self._interval_of(name)
+                    line.last_start = 0
 
     def put_back(self, holder: int, number: int, returns: int | None = None, delay: float = 0.0) -> None:
-        """Returns an event of a session to the front of its line, and closes that line for ``delay`` seconds.
-        ``returns`` replaces its count of deliveries without an outcome."""
+        """Returns an event of a session to the front of its line, and closes that line for ``delay`` seconds, unless
+        a later event of its unique key replaces it. ``returns`` replaces its count of deliveries without an
+        outcome."""
         ((_, held),) = self._let_go(holder, [number])
-        if returns := held.returns if returns is None else returns:
+        if returns is None:
+            returns = held.returns
+        if returns:
             self.head.returns[number] = returns
         if held.path == (DUPLICATES,):
-            self._discard(number)
+            self._unique.discard(number)
             return
         name = leaf(held.path)
-        self._tree.line(name).waiting.setdefault(held.priority, Fifo())
-        front = self._tree.fifos(name).front(held.priority)
-        earlier = takewhile(lambda entry: isinstance(entry, int) and entry < number, front)
-        front.insert(sum(1 for _ in earlier), number)
-        self._tree.count(held.path, 1)
-        if delay > 0 and name:
-            self._tree.await_retry(name, number, self._tree.now + delay)
+        priority = held.priority if held.kept is None else self._unique.take_back(held.kept, held.path)
+        if priority is not None:
+            self._tree.fifos(name).put_back(priority, number)
+            self._tree.count(held.path, 1)
+            if delay > 0 and name:
+                self._tree.await_retry(name, number, self.now + delay)
         self._tree.offer_path(held.path)
 
     def reconcile(self, holders: Collection[int], claims: Iterable[Claimed]) -> None:
         """Corrects the hands of sessions that may no longer report, by the broker's ``claims``."""
         by_number = {claim.number: claim for claim in claims}
         for holder in holders:
+            left: dict[int, int | None] = {}  # the events that nobody holds, with their returns
             for number in list(self.hand(holder)):
                 claim = by_number.get(number)
-                if claim is None or claim.holder is None:
-                    self.put_back(holder, number, None if claim is None else claim.returns)
+                if claim is None:
+                    left[number] = None
+                elif claim.holder is None:
+                    left[number] = claim.returns
                 elif claim.holder != holder:
                     ((_, held),) = self._let_go(holder, [number])
-                    self._adopt(claim, claim.holder, held.path, held.priority)
+                    self._adopt(claim, claim.holder, held.path, held.priority, held.kept)
+            self._events.load(left)
+            for number, returns in left.items():
+                if self._events.exists(number):
+                    self.put_back(holder, number, returns, self._due_time(self._events.headers(number)) - self.now)
+                else:
+                    self.release(holder, [number])
+
+    # Building the lines again
+
+    def keep_timers_of(self, earlier: "Lines") -> None:
+        """Tells new lines when each key has last started an event, and until when it is held, unless the options now
+        name another key."""
+        rules = earlier.head.rules
+        intervals = {kind: interval for kind, (_, interval) in rules.limits().items()}
+        names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS)]
+        earlier._tree.rows.load(names)
+        for name in (QUEUE, *names):
+            kind = name[:1]
+            if rules.field_of(kind) != self.rules.field_of(kind):
+                continue
+            before = earlier._tree.line(name)
+            line = self._tree.line(name)
+            line.held_until = before.held_until
+            if intervals[kind] and self._interval_of(name):
+                line.next_start = before.next_start - intervals[kind] + self._interval_of(name)
+                line.last_start = before.last_start
 
     def inherit(self, claims: Iterable[Claimed]) -> None:
         """Tells new lines which events are held already."""
-        for claim in claims:
+        for claim in sorted(claims, key=attrgetter("published")):
             if claim.holder is None:
                 self.head.returns[claim.number] = claim.returns
                 continue
             path = self._attach(self.rules.path_of(claim.headers))
-            self._adopt(claim, claim.holder, path, h.priority(claim.headers))
+            kept = None
+            if (uniqueness := self.rules.uniqueness_of(claim.headers)) is not None:
+                self._tree.line(leaf(path)).kept = kept_for(claim, uniqueness, self.now)
+                kept = self._unique.start(claim.number, path)
+            self._adopt(claim, claim.holder, path, h.priority(claim.headers), kept)
             self.head.inherited.add(claim.number)
             for name in (QUEUE, *path):
-                if interval := self._tree.limits[name[:1]][1]:
-                    self._tree.line(name).next_start = self._tree.now + interval
-            uniqueness, key = self.rules.uniqueness_of(claim.headers), unique_key(claim.headers)
-            if uniqueness is not None and key is not None and uniqueness.keep == "first":
-                self._tree.line(leaf(path)).kept = Kept(claim.number, key, claim.published, self._tree.now, "first")
+                line = self._tree.line(name)
+                if self._interval_of(name) and not line.next_start:  # nothing says when it has started
+                    line.next_start = self.now + self._interval_of(name)
 
-    def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int) -> None:
+    def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: Kept | None) -> None:
         self.head.returns[claim.number] = claim.returns
-        self._hand_over(holder, claim.number, path, priority)
+        self._hand_over(holder, claim.number, path, priority, kept)
         for line in self._counting_lines(path):
             line.running[holder] = line.running.get(holder, 0) + 1
 
@@ -461,3 +450,13 @@ class Lines:
     def _counting_lines(self, path: LinePath) -> list[Line]:
         """Returns the lines in which an event counts as running."""
         return [] if path == (DUPLICATES,) else [self._tree.line(name) for name in (QUEUE, *path)]
+
+
+def _next_priority(line: Line) -> int:
+    """Returns the highest priority that has entries. Each fifth start of the line goes to the lower ones."""
+    priorities = sorted(line.waiting)
+    start = line.starts + 1
+    while len(priorities) > 1 and start % (IN_A_ROW + 1) == 0:
+        priorities.pop()
+        start //= IN_A_ROW + 1
+    return priorities[-1]

@@ -1,6 +1,7 @@
 """The rows in which a queue's lines are stored, and a cache that tracks which of them have changed.
 
 The rows are derived from the queue's events. A change of their format raises ``FORMAT``, and they are built again.
+A field may be added at the end of a row without that: a worker of an earlier release ignores it, and drops it.
 """
 
 import math
@@ -43,6 +44,7 @@ class Deferral(StrEnum):
     """Why a line is closed, apart from its limit and its rate."""
 
     RETRY = "retry"
+    """Its first event is not due: it awaits a retry, or was published with a delay."""
     DEBOUNCE = "debounce"
 
 
@@ -54,6 +56,8 @@ class Kept(Struct, array_like=True):
     published: float
     since: float
     keep: Keep
+    id: str = ""
+    priority: int = 0
 
 
 class Line(Struct, array_like=True):
@@ -75,10 +79,17 @@ class Line(Struct, array_like=True):
     kept: Kept | None = None
     retrying: int = 0
     """The event whose retry defers the line."""
+    held_until: float = 0.0
+    """The end of the hold that a ``Retry`` has asked for."""
+    starts: int = 0
+    last_start: int = 0
+    """The event that has last advanced ``next_start``."""
+    started: Kept | None = None
+    """The unique event that has started last, if several of the line may run at a time."""
 
     @property
     def closed_until(self) -> float:
-        return max(self.next_start, self.deferred_until)
+        return max(self.next_start, self.deferred_until, self.held_until)
 
 
 class KeyState(Struct, array_like=True):
@@ -89,6 +100,7 @@ class KeyState(Struct, array_like=True):
     next_start: float
     deferral: Deferral | None
     deferred_until: float
+    held_until: float = 0.0
 
 
 class Head(Struct, array_like=True):
@@ -101,6 +113,7 @@ class Head(Struct, array_like=True):
     next_timer: float = math.inf
     """No other row has an earlier timer."""
     starts: int = 0
+    """Only workers of release 0.5 count here."""
     holders: set[int] = set()
     """The sessions that hold events."""
     idle: set[int] = set()
@@ -111,7 +124,7 @@ class Head(Struct, array_like=True):
     behind_retries: int = 0
     """How many events wait in lines that await a retry."""
     inherited: set[int] = set()
-    """The events that were held when the lines were built, and so must not be filed."""
+    """The events that were held when the lines were built, and so must not be filed when they arrive."""
     returns: dict[int, int] = {}
     """How often each waiting event was delivered in vain, if at all."""
     busiest: dict[str, KeyState] = {}
@@ -123,6 +136,8 @@ class Held(Struct, array_like=True, frozen=True):
     path: LinePath
     priority: int
     returns: int
+    kept: Kept | None = None
+    """What its line knew of it, if it has a unique key."""
 
 
 Hand = dict[int, Held]

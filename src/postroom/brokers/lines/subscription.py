@@ -24,7 +24,8 @@ from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery, KeyDemand
 
 from .backlog import backlog_of
-from .lines import Arrival, Claimed, Lines, Taken
+from .events import Arrival, Claimed, Taken
+from .lines import Lines
 from .rows import Row, decode_head
 from .tree import DUPLICATES
 
@@ -152,7 +153,8 @@ class KeyedSubscription:
         self._held: set[int] = set()
         self._deleted: set[int] = set()
         self._retries: dict[int, float] = {}
-        self._unstarted: set[int] = set()
+        self._holds: dict[str, float] = {}
+        self._rated: dict[int, Delivery] = {}  # the held events that have used up a rate
         self._load = 0
         self._batch_size = FIRST_BATCH_SIZE
         self._conflicts = 0
@@ -209,8 +211,13 @@ class KeyedSubscription:
 
     def rescheduling(self, number: int, headers: Headers) -> None:
         """Reports an event that is about to get these headers. One that waits for newer code has used no rate."""
-        if h.NEWER_SINCE in headers:
-            self._unstarted.add(number)
+        if h.NEWER_SINCE in headers and number in self._rated:
+            self._rated[number].is_unstarted = True
+
+    def hold(self, line: str, seconds: float) -> None:
+        """Closes the line of a key for so many seconds, in the next round. See ``KeyRules.held_line``."""
+        self._holds[line] = max(seconds, self._holds.get(line, 0.0))
+        self.look()
 
     def halve_batch(self) -> bool:
         """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
@@ -263,8 +270,8 @@ class KeyedSubscription:
         return [deliveries[event.number] for event in taken if event.number in deliveries]
 
     def finish(self) -> None:
-        """Runs the last round of a session whose prefetch is 0, which stores the delays of its retries."""
-        for _ in range(MAX_LAST_ROUNDS if self._retries else 1):
+        """Runs the last round of a session whose prefetch is 0, which stores its retries and holds."""
+        for _ in range(MAX_LAST_ROUNDS if self._retries or self._holds else 1):
             self.run()
             if not self._conflicts:
                 return
@@ -278,16 +285,22 @@ class KeyedSubscription:
         lines = cached if standing.version == self._version else None
         if lines is None and (head := decode_head(standing.head)) is not None:
             lines = Lines(self.store, rules, head, self.store.retry_check)
+        outdated = None
         if lines is not None:
             # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
             has_other_rules = lines.head.rules != rules and holder == max(standing.subscribers, default=None)
             has_strangers = not standing.holders <= lines.head.holders
-            if has_other_rules or has_strangers or standing.now < lines.head.saved_at - CLOCK_SET_BACK:
+            if standing.now < lines.head.saved_at - CLOCK_SET_BACK:
+                lines = None
+            elif has_other_rules or has_strangers:
+                outdated = lines
                 lines = None
         if lines is None and holder not in standing.subscribers:
             return None
         lines = lines or Lines(self.store, rules, None, self.store.retry_check)
         lines.begin(standing.now)
+        if outdated is not None:
+            lines.keep_timers_of(outdated)
         if lines.is_new:
             lines.inherit(self._with_keys(self.store.claims()))
             self._has_arrivals = True
@@ -297,6 +310,8 @@ class KeyedSubscription:
         """Releases the events that this session no longer holds, and those of sessions that have left."""
         holder = self.store.holder
         lines.wake()
+        for line, seconds in self._holds.items():
+            lines.hold(line, seconds)
         absent = lines.head.holders - standing.subscribers - {holder}
         has_news = self.seen is None or self.seen[1] != standing.subscribers
         if absent and (
@@ -305,7 +320,7 @@ class KeyedSubscription:
             lines.reconcile(absent, self.store.claims())
             self._reconciled_at = standing.now
         gone = lines.hand(holder).keys() - self._held
-        lines.refund(holder, gone & self._unstarted)
+        lines.refund(holder, [number for number in gone & self._rated.keys() if self._rated[number].is_unstarted])
         lines.release(holder, gone & self._deleted)
         for number in gone - self._deleted:
             if number in self._retries:
@@ -320,7 +335,6 @@ class KeyedSubscription:
         arrivals, has_more = self.store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
         lines.file(self._with_keys(arrivals))
         if not has_more:
-            lines.head.inherited.clear()
             self._filing_since = None
         elif self._filing_since is None:
             self._filing_since = time.monotonic()
@@ -373,7 +387,11 @@ class KeyedSubscription:
 
     def _received(self, taken: Sequence[Taken], deliveries: Mapping[int, Delivery]) -> None:
         """Records the result of a committed round."""
-        self._unstarted &= self._held
+        throttle = self.demand.rules.throttle
+        if throttle is not None and throttle.interval:
+            self._rated = {number: self._rated[number] for number in self._held & self._rated.keys()}
+            self._rated.update(deliveries)
+        self._holds.clear()
         self._held.update(deliveries)
         self._retries.clear()
         self._deleted = {event.number for event in taken} - deliveries.keys()  # they were cancelled
@@ -381,6 +399,7 @@ class KeyedSubscription:
         for event in taken:
             if event.is_duplicate and event.number in deliveries:
                 deliveries[event.number].is_duplicate = True
+                deliveries[event.number].replaced_by = event.replaced_by
         for message in (delivery.message for delivery in deliveries.values()):
             if self.demand.rules.lacks_keys(message.headers):  # The consumer counts by the same keys.
                 message.headers = self.demand.rules.with_keys(message.headers, message.body)

@@ -4,13 +4,15 @@ from typing import Final
 
 from msgspec import msgpack
 
-from postroom.base.policy.key_rules import QUEUE, KeyRules, LinePath
+from postroom.base.policy.key_rules import ORDER, QUEUE, KeyRules, LinePath
 
 from .fifos import Fifos
 from .rows import FORMAT, HEAD, Deferral, Head, KeyState, Line, Row, RowCache, RowSource
 
 MAX_BUSIEST: Final = 10
 MAX_RETRY_CHECKS: Final = 200  # in a second
+SLOW_RETRY_CHECK: Final = 60.0
+"""Seconds between the checks of a line in which nothing waits behind the retry. They only correct the counts."""
 
 DUPLICATES: Final = "d"
 """The line of the events that ``unique_by`` has discarded. It has no parent. A consumer records their ending."""
@@ -67,6 +69,11 @@ class LineTree:
             if line.deferral is Deferral.RETRY:
                 self.head.behind_retries += change
 
+    def add(self, path: LinePath, priority: int, number: int) -> None:
+        """Appends an event to its line."""
+        self.fifos(leaf(path)).append(priority, number)
+        self.count(path, 1)
+
     def await_retry(self, name: str, number: int, until: float) -> None:
         self.line(name).retrying = number
         self.defer(name, Deferral.RETRY, until)
@@ -110,21 +117,32 @@ class LineTree:
             if not value and key[:1] == HAND:
                 self.head.holders.discard(int(key[1:]))
             return self.rows.save(key, value or None)
-        timer = value.closed_until if value.closed_until > self.now else None
-        if timer is not None and value.deferral is Deferral.RETRY:
-            timer = min(
-                timer, self.now + max(self._retry_check, self.head.deferrals[Deferral.RETRY] / MAX_RETRY_CHECKS)
-            )
+        timer = self._timer_of(key, value)
         if timer is not None:
             self.head.next_timer = min(self.head.next_timer, timer)
         if value.count and value.parent == QUEUE:
             running = sum(value.running.values())
-            state = KeyState(value.count, running, value.next_start, value.deferral, value.deferred_until)
+            state = KeyState(
+                value.count, running, value.next_start, value.deferral, value.deferred_until, value.held_until
+            )
             self.head.busiest[key] = state
         else:
             self.head.busiest.pop(key, None)
         is_in_use = value.waiting or value.count or value.running or value.offered or timer is not None
         return self.rows.save(key, value if is_in_use else None, timer)
+
+    def _timer_of(self, name: str, line: Line) -> float | None:
+        """Returns when the line must be looked at again: when it opens, or to check that its retry still exists."""
+        if line.closed_until <= self.now:
+            return None
+        if line.deferral is not Deferral.RETRY:
+            return line.closed_until
+        retries = self.head.deferrals[Deferral.RETRY]
+        if name[:1] == ORDER or line.count > 1:
+            interval = retries / MAX_RETRY_CHECKS
+        else:
+            interval = max(SLOW_RETRY_CHECK, retries)
+        return min(line.closed_until, self.now + max(self._retry_check, interval))
 
 
 def leaf(path: LinePath) -> str:

@@ -21,12 +21,23 @@ from . import address, claims, faults, liveness, offsets
 from .connection import Connection
 from .drain import taker
 from .lanes import lane_of, queue_of
+from .line_statements import ONE_ROW
 from .link import Link
 from .publish import Publisher
 from .replies import Replies
 from .results import results
 from .schema import DECLARE
-from .statements import ADD_DEAD, DELETE_READY, FIND, HOLDERS, PURGE_DELAYED, PURGE_SOME_DELAYED, REQUEUE, STATEMENTS
+from .statements import (
+    ADD_DEAD,
+    APPEND_AGAIN,
+    DELETE_READY,
+    FIND,
+    HOLDERS,
+    PURGE_DELAYED,
+    PURGE_SOME_DELAYED,
+    REQUEUE,
+    STATEMENTS,
+)
 from .streams import Reader, Streams
 from .transactions import Transactions
 
@@ -198,6 +209,15 @@ class PostgreSQLBroker(TableBroker):
         with self._use() as connection:
             rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
             return sum(connection.change(update, *row) for row in rows)
+
+    def _append_again(self, queue: str, events: Sequence[Stored]) -> int:
+        with self._use() as connection:
+            rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
+            return sum(connection.change(APPEND_AGAIN, *row) for row in rows)
+
+    def _line_row(self, queue: str, key: str) -> bytes | None:
+        rows = self._rows(ONE_ROW, queue, key.encode())
+        return rows[0][0] if rows else None
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         with self._apart() as connection, taker(connection) as taking:

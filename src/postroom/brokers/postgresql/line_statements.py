@@ -57,6 +57,8 @@ END_RESERVATION: Final = f"""
 UPDATE postroom.lines SET reserved_until = 0 WHERE ctid = {_newest(_NO_KEY, "ctid")} AND reserved_by = $2
 """  # noqa: S608
 
+ONE_ROW: Final = f"SELECT state FROM {_newest('$2', 'state')} row"  # noqa: S608
+
 # $2 keys, which include the head's. Only its version is returned.
 READ: Final = f"""
 SELECT wanted, version, CASE WHEN wanted <> '' THEN state END
@@ -75,26 +77,27 @@ BODIES: Final = _BY_NUMBER.format(column="body")
 
 # $1 lanes. A claim without any event that still exists has one row of NULLs.
 CLAIMS: Final = """
-SELECT claim.id, holder, returns, claim.lane, e.seq, e.headers, e.published
+SELECT claim.id, holder, returns, claim.lane, e.seq, e.headers, e.published, e.id
 FROM postroom.claims claim LEFT JOIN LATERAL (
     SELECT e.* FROM unnest(claim.seqs) number, LATERAL (
-        SELECT seq, headers, published FROM postroom.events WHERE lane = claim.lane AND seq = number OFFSET 0) e
+        SELECT seq, headers, published, id FROM postroom.events WHERE lane = claim.lane AND seq = number OFFSET 0) e
 ) e ON true
 WHERE claim.lane = ANY ($1::text[])
 """
 
-_EVENT: Final = "json_build_array(seq, headers, published)"
+_EVENT: Final = "json_build_array(seq, headers, published, id)"
 
 # $1 lanes, and for each $2 the last number that was filed and $3 the snapshot of that time; $4 the limit for each.
 # Returns for each lane this statement's snapshot, its late events, and the events beyond the number.
 ARRIVALS: Final = f"""
 SELECT position.lane, pg_current_snapshot()::text, (
     SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
-        SELECT * FROM {late_events("position.lane", "position", "seq, headers, published")} e ORDER BY seq LIMIT $4) e
+        SELECT * FROM {late_events("position.lane", "position", "seq, headers, published, id")} e
+        ORDER BY seq LIMIT $4) e
 ), (
     SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
-        SELECT seq, headers, published FROM postroom.events e WHERE e.lane = position.lane AND e.seq > position.seq
-        ORDER BY seq LIMIT $4) e
+        SELECT seq, headers, published, id FROM postroom.events e
+        WHERE e.lane = position.lane AND e.seq > position.seq ORDER BY seq LIMIT $4) e
 )
 FROM (SELECT lane, seq, seen::pg_snapshot
       FROM unnest($1::text[], $2::bigint[], $3::text[]) wanted (lane, seq, seen) OFFSET 0) position
@@ -104,7 +107,7 @@ FROM (SELECT lane, seq, seen::pg_snapshot
 # $1 lane, $2 and $3 the range of numbers, $6 limit
 LATE_PAGE: Final = f"""
 SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
-    SELECT seq, headers, published FROM postroom.events
+    SELECT seq, headers, published, id FROM postroom.events
     WHERE lane = $1 AND seq > $2 AND seq <= $3 AND age(xmin) <= age(xid::xid)
       AND NOT pg_visible_in_snapshot(xid, $4::text::pg_snapshot)
       AND pg_visible_in_snapshot(xid, $5::text::pg_snapshot)

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct, msgpack
 
 from postroom.base.wire.message import Headers
-from postroom.brokers.lines.lines import Arrival, Claimed, Taken
+from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row
 from postroom.brokers.lines.subscription import Conflict, LineStore, Standing
 from postroom.brokers.session import Delivery
@@ -30,7 +30,7 @@ from .turn import Claim, Subscription, new_claim_id
 MIN_BATCH_SIZE: Final = 100
 """The least number of events that a round reads from each lane."""
 
-_EventRow = tuple[int, str | None, float]
+_EventRow = tuple[int, str | None, float, str]
 _event_rows: Final = msgspec.json.Decoder(list[_EventRow])
 
 Receive = Callable[[Claim, list[tuple[Any, ...]]], list[Delivery]]
@@ -136,11 +136,12 @@ class PostgreSQLLines(LineStore):
     def claims(self) -> list[Claimed]:
         found = []
         rows = self._connection.execute(sql.CLAIMS, (self._lanes,))
-        for claim, holder, returns, lane, seq, headers, published in sorted(rows, key=lambda row: row[1] is not None):
+        rows = sorted(rows, key=lambda row: row[1] is not None)
+        for claim, holder, returns, lane, seq, headers, published, event_id in rows:
             if holder is None:
                 self._returned_claims.add(claim)
             if seq is not None:
-                found.append(Claimed(event_number(lane, seq), holder, returns, decoded(headers), published))
+                found.append(Claimed(event_number(lane, seq), holder, returns, decoded(headers), published, event_id))
         return found
 
     def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
@@ -161,10 +162,10 @@ class PostgreSQLLines(LineStore):
         for name, rows in found.items():
             if rows or cursors[name].seq:
                 self._advance(cursor, name, cursors[name], has_events=bool(rows))
-            for seq, text, published in rows:
+            for seq, text, published, event_id in rows:
                 if text not in known_headers:
                     known_headers[text] = decoded(text)
-                arrivals.append(Arrival(event_number(name, seq), known_headers[text], published, self._now))
+                arrivals.append(Arrival(event_number(name, seq), known_headers[text], published, self._now, event_id))
         arrivals.sort(key=lambda arrival: arrival.number)
         return arrivals, len(self._filed_lanes) < len(names)
 

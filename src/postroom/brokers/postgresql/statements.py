@@ -327,6 +327,15 @@ SELECT published, {NOW}, lane, id, headers, body FROM gone ORDER BY due, seq
     delete_dead="DELETE FROM postroom.dead WHERE seq = ANY ($1)",
 )
 
+# $1 lane, $2 number, $3 headers
+APPEND_AGAIN: Final = f"""
+WITH gone AS (
+    DELETE FROM postroom.events WHERE lane = $1 AND seq = $2 RETURNING *
+)
+INSERT INTO postroom.events (published, since, lane, id, headers, body)
+SELECT published, {NOW}, lane, id, $3, body FROM gone
+"""  # noqa: S608
+
 # $1 numbers of dead letters, $2 their lanes, $3 their headers
 REQUEUE: Final = f"""
 WITH gone AS (

@@ -26,16 +26,19 @@ from postroom.errors import BrokerError, SettingsError
 
 from . import cleanup, faults, liveness, streams, wake
 from .connection import Handle
+from .lines import escaped_key
 from .publish import Publisher
 from .results import results
 from .schema import BLOCKED, DELAYED, READY, declare, queue_id
 from .statements import (
+    APPEND_AGAIN,
     DEAD_SESSIONS,
     DELETE_DELAYED,
     DELETE_NOT_DELAYED,
     DELETE_UNHELD,
     DELETE_WAITING,
     HOLDERS,
+    LINE_ROW,
     READY_TO_MOVE,
     REQUEUE,
     STATEMENTS,
@@ -214,6 +217,15 @@ class SQLiteBroker(TableBroker):
         update = f"UPDATE events SET headers = ? WHERE seq = ? AND id = ? AND state = {READY}"  # noqa: S608
         with self._writing() as connection:
             return connection.executemany(update, rows).rowcount
+
+    def _append_again(self, queue: str, events: Sequence[Stored]) -> int:
+        rows = [(encoded(event.headers), number, event.id) for number, event in events]
+        with self._writing() as connection:
+            return connection.executemany(APPEND_AGAIN, rows).rowcount
+
+    def _line_row(self, queue: str, key: str) -> bytes | None:
+        rows = self._rows(LINE_ROW, queue, escaped_key(key))
+        return rows[0][0] if rows else None
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         self._release_dead_sessions()

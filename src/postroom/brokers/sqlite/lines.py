@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire.message import Headers
-from postroom.brokers.lines.lines import Arrival, Claimed, Taken
+from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import Row
 from postroom.brokers.lines.subscription import LineStore, Standing
 from postroom.brokers.session import Delivery
@@ -49,27 +49,27 @@ SELECT json_group_array(json_array(seq, {HEADERS})) FROM events WHERE seq IN (SE
 """  # noqa: S608
 _BODIES: Final = "SELECT seq, CAST(body AS BLOB) FROM events WHERE seq IN (SELECT value FROM json_each(?))"
 _CLAIMS: Final = f"""
-SELECT json_group_array(json_array(seq, holder, returns, {HEADERS}, {exact("published")}))
+SELECT json_group_array(json_array(seq, holder, returns, {HEADERS}, {exact("published")}, id))
 FROM events WHERE state = {IN_HAND} AND queue = ?
 """  # noqa: S608
 
 
 def _first_in(state: int, index: str) -> str:
     return f"""SELECT * FROM (
-        SELECT seq, headers, published, due FROM events INDEXED BY {index}
+        SELECT seq, headers, published, due, id FROM events INDEXED BY {index}
         WHERE state = {state} AND queue = ?1 AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608
 
 
 _ARRIVALS: Final = f"""
-SELECT json_group_array(json_array(seq, {HEADERS}, {exact("published")}, {exact("coalesce(due, published)")}))
+SELECT json_group_array(json_array(seq, {HEADERS}, {exact("published")}, {exact("coalesce(due, published)")}, id))
 FROM ({_first_in(READY, "ready")} UNION ALL {_first_in(BLOCKED, "blocked")} ORDER BY seq LIMIT ?4)
 """  # noqa: S608
 
 _NEXT_NUMBERS: Final = {"urgent": NEXT_URGENT, "others": "(SELECT max(seq) + 1 FROM events)"}
 _RANGES: Final = {"urgent": URGENT, "others": OTHERS}
 
-_ArrivalRow = tuple[int, object, float, float]
-_ClaimRow = tuple[int, int, int, object, float]
+_ArrivalRow = tuple[int, object, float, float, str]
+_ClaimRow = tuple[int, int, int, object, float, str]
 
 
 class SQLiteLines(LineStore):
@@ -107,7 +107,7 @@ class SQLiteLines(LineStore):
         return Standing(time.time(), self._version, head, subscribers, bool(paused), has_foreign, holders)
 
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
-        states = msgspec.json.decode(self._value(_READ, self._number, _json([_escaped(key) for key in keys])))
+        states = msgspec.json.decode(self._value(_READ, self._number, _json([escaped_key(key) for key in keys])))
         return {_unescaped(key): bytes.fromhex(state) for key, state in states.items()}
 
     def timers(self, since: float, most: int) -> list[tuple[str, float]]:
@@ -124,8 +124,8 @@ class SQLiteLines(LineStore):
         self._passed.update(_RANGES)
         rows: list[_ClaimRow] = decode_rows(self._value(_CLAIMS, self._number))
         return [
-            Claimed(seq, holder, returns, valid(headers), published)
-            for seq, holder, returns, headers, published in rows
+            Claimed(seq, holder, returns, valid(headers), published, event_id)
+            for seq, holder, returns, headers, published, event_id in rows
         ]
 
     def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
@@ -138,7 +138,8 @@ class SQLiteLines(LineStore):
                 self._passed.add(name)
             has_more |= len(rows) == most
             arrivals += [
-                Arrival(seq, valid(headers), published, ready_at) for seq, headers, published, ready_at in rows
+                Arrival(seq, valid(headers), published, ready_at, event_id)
+                for seq, headers, published, ready_at, event_id in rows
             ]
         return arrivals, has_more
 
@@ -150,7 +151,7 @@ class SQLiteLines(LineStore):
         if replaces_all:
             self.discard()
         version = max((self._version or 0) + 1, time.time_ns() // 1000)  # it never repeats, even after a purge
-        deleted = [_escaped(row.key) for row in rows if row.state is None]
+        deleted = [escaped_key(row.key) for row in rows if row.state is None]
         if deleted:
             delete = "DELETE FROM lines WHERE queue = ? AND key IN (SELECT value FROM json_each(?))"
             self._connection.execute(delete, (self._number, _json(deleted)))
@@ -165,7 +166,7 @@ class SQLiteLines(LineStore):
         """Writes the rows with one statement. Their states are passed end to end, beside their positions."""
         places, start = [], 1
         for row in rows:
-            places.append((_escaped(row.key), row.timer, start, len(row.state or b"")))
+            places.append((escaped_key(row.key), row.timer, start, len(row.state or b"")))
             start += len(row.state or b"")
         self._connection.execute(
             "INSERT OR REPLACE INTO lines (queue, key, version, timer, state)"
@@ -202,7 +203,7 @@ def _json(value: object) -> str:
     return msgspec.json.encode(value).decode()
 
 
-def _escaped(key: str) -> str:
+def escaped_key(key: str) -> str:
     """Returns a key without NUL characters, at which SQLite's functions for JSON would cut it."""
     return key.replace("\1", "\1\1").replace("\0", "\1\2")
 

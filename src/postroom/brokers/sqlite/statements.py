@@ -159,6 +159,12 @@ REQUEUE: Final = f"""
 INSERT INTO events (seq, queue, state, published, id, headers, body, key)
 SELECT CASE WHEN ? THEN {NEXT_URGENT} END, queue, {READY}, published, id, ?, body, ? FROM dead WHERE seq = ?
 """  # noqa: S608
+# Values: headers, number, id
+APPEND_AGAIN: Final = f"""
+UPDATE events SET headers = ?, seq = CASE WHEN seq < 0 THEN {NEXT_URGENT} ELSE (SELECT max(seq) + 1 FROM events) END
+WHERE seq = ? AND id = ? AND state = {READY}
+"""  # noqa: S608
+LINE_ROW: Final = f"SELECT state FROM lines WHERE queue = {_QUEUE} AND key = ?2"  # noqa: S608
 READY_TO_MOVE: Final = f"""
 SELECT seq, {_MESSAGE} FROM events
 WHERE state IN ({READY}, {BLOCKED}) AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4

@@ -4,6 +4,7 @@ import math
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
-from postroom.base.wire.headers import NOT_BEFORE, revived
+from postroom.base.wire.headers import KEY, NOT_BEFORE, revived
 from postroom.base.wire.message import Headers, Message, may_be_id
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.states import CancelOutcome, EventState
@@ -19,6 +20,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Browsed, Figures, found_ready
+from postroom.brokers.lines.backlog import with_debounce
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 
@@ -130,6 +132,14 @@ class TableBroker(Broker):
         """Stores the headers of these ready events, and returns how many of them still existed."""
 
     @abstractmethod
+    def _append_again(self, queue: str, events: Sequence[Stored]) -> int:
+        """Does what ``_set_headers`` does, and moves each event atomically to the end of its queue."""
+
+    @abstractmethod
+    def _line_row(self, queue: str, key: str) -> bytes | None:
+        """Returns the state in a row of the queue's lines, if that exists."""
+
+    @abstractmethod
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         """Yields all ready events in batches. Deletes each batch when the next one is requested."""
 
@@ -236,7 +246,9 @@ class TableBroker(Broker):
     def find(self, queue: str, event_id: str) -> Browsed | None:
         """Returns an event with its state. If several events have the id, prefers one that is not dead."""
         rows = self._rows(self.statements.find, queue, event_id)
-        return _found(rows[0]) if rows else None
+        if not rows:
+            return None
+        return with_debounce(_found(rows[0]), partial(self._line_row, queue), time.time())
 
     def queues_with(self, event_id: str) -> list[str]:
         return [name for (name,) in self._rows(self.statements.queues_with_id, event_id)]
@@ -313,9 +325,17 @@ class TableBroker(Broker):
         return due
 
     def _end_delays_in_place(self, queue: str, events: Sequence[Stored]) -> int:
+        """An ordered event keeps its position, and its line sees the change at its next check. The line of a unique
+        event hardly checks, so that event arrives again."""
+        if not events:
+            return 0
         for _, event in events:
-            event.headers[NOT_BEFORE] = 0  # its line sees that at its next check
-        return self._set_headers(queue, events) if events else 0
+            event.headers[NOT_BEFORE] = 0
+        ordered = [(number, event) for number, event in events if KEY in event.headers]
+        unique = [(number, event) for number, event in events if KEY not in event.headers]
+        appended = self._append_again(queue, unique)
+        self._notify(queue, appended)
+        return appended + self._set_headers(queue, ordered)
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Takes the action that ``judge`` returns for each dead letter, page by page, and returns the count of each

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from postroom.base.system.threads import refuse_on_a_loop, serving, start
+from postroom.base.wire.headers import NOT_BEFORE
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
@@ -277,14 +278,25 @@ def publish_json(route: Route[Any], data: Any, options: PublishOptions, original
 def send(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
     """Sends the messages with the delay and in the transaction that the options name. Raises as
     ``queue_json_publish`` does."""
-    delay = delay_in_seconds(route, options.delay, options.at)
+    delay = _delay_in_broker(route, messages, options)
     send_messages(route.name, messages, delay, options.outbox, options.using, options.connection)
 
 
 async def asend(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
     """Does what ``send`` does, without blocking the event loop."""
-    delay = delay_in_seconds(route, options.delay, options.at)
+    delay = _delay_in_broker(route, messages, options)
     await asend_messages(route.name, messages, delay, options.outbox, options.connection)
+
+
+def _delay_in_broker(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> float:
+    """Returns the seconds for which the broker delays the messages. With ``keep="first"``, a delayed event owns its
+    key from now on. So it is stored as ready, and gets a header that makes it wait in its line."""
+    delay = delay_in_seconds(route, options.delay, options.at)
+    if not delay or route.uniqueness is None or route.uniqueness.keep != "first":
+        return delay
+    for message in messages:
+        message.headers[NOT_BEFORE] = current().clock() + delay
+    return 0.0
 
 
 async def asend_messages(

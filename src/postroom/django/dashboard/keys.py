@@ -17,8 +17,9 @@ _REASONS: Final[dict[str, str]] = {
     KeyWait.RATE: "the rate of this key",
     KeyWait.QUEUE_LIMIT: "the queue's limit",
     KeyWait.QUEUE_RATE: "the queue's rate",
-    KeyWait.RETRY: "a retry",
+    KeyWait.RETRY: "a retry or a delay",
     KeyWait.DEBOUNCE: "its debounce",
+    KeyWait.HOLD: "the hold that a job of this key has asked for",
 }
 
 

@@ -202,6 +202,14 @@ NOT_MADE: Final = Figures(0, None, None, 0, 0, None, paused=False)
 """The numbers of a queue that does not exist yet."""
 
 
+def _oldest_due(oldest: float | None, reports: list[WorkerReport]) -> float | None:
+    """Corrects the age of the oldest ready event for those that wait in lines and are not due. No event that is due
+    has waited since before a consumer last found the queue empty."""
+    if oldest is None:
+        return None
+    return min([oldest, *(report.emptied for report in reports if report.emptied is not None)])
+
+
 def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerReport]) -> ListedQueue:
     """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
     if isinstance(answer, BrokerError) and not isinstance(answer, MissingQueue):
@@ -214,7 +222,8 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerRepor
             figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
         if not_due := min(figures.ready, max((report.keys.delayed for report in reports if report.keys), default=0)):
             ready, delayed = figures.ready - not_due, (figures.delayed or 0) + not_due
-            figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=figures.oldest if ready else None)
+            oldest = _oldest_due(figures.oldest, reports) if ready else None
+            figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=oldest)
         if figures.delayed is not None and figures.delayed < put_off(reports):
             reports = [_with_fewer_postponed(report, figures.delayed / put_off(reports)) for report in reports]
     return ListedQueue(queue, figures, reports=reports)

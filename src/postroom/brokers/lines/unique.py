@@ -1,0 +1,202 @@
+"""Implements ``unique_by``: a line keeps one event of its key, and moves the others to the line of duplicates.
+
+An event meets the kept one when it arrives, and again whenever it returns from a session, as for a retry. So at most
+one waits, and an older one never starts after the one that has replaced it.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import msgpack
+
+from postroom.base.policy.key_rules import LinePath, Uniqueness, unique_key
+from postroom.base.wire import headers as h
+
+from .events import Arrival, Claimed, EventLookup
+from .rows import Deferral, Kept
+from .tree import DUPLICATES, LineTree, leaf
+
+_WINNERS: Final = "w"
+_NUMBERS_IN_ROW: Final = 1024
+_winners_decoder: Final = msgpack.Decoder(dict[int, str])
+_NO_WINNERS: Final = msgpack.encode({})
+
+
+def kept_for(event: Arrival | Claimed, uniqueness: Uniqueness, since: float) -> Kept:
+    """Returns what a line remembers of an event with a unique key."""
+    key = unique_key(event.headers)
+    assert key is not None
+    return Kept(event.number, key, event.published, since, uniqueness.keep, event.id, h.priority(event.headers))
+
+
+class UniqueKeys:
+    """Decides which event of a unique key is kept. Load the kept events into ``events`` before each call."""
+
+    def __init__(self, tree: LineTree, events: EventLookup) -> None:
+        self._tree = tree
+        self._events = events
+        self._winners: dict[int, str] = {}  # for each duplicate of this round, the id of the event that was kept
+
+    def file(self, arrival: Arrival, path: LinePath, uniqueness: Uniqueness) -> bool:
+        """Puts an event into its line, or among the duplicates, and restarts the debounce. Returns whether the line
+        keeps it."""
+        line = self._tree.line(leaf(path))
+        self._events.add(arrival)
+        event = kept_for(arrival, uniqueness, arrival.ready_at)
+        rival = self._rival_of(event, path)
+        if rival is not None and line.retrying != rival.number:
+            event.since = rival.since
+        is_kept = rival is None or self._prevails(event, rival)
+        if rival is None:
+            self._tree.add(path, event.priority, event.number)
+        elif is_kept:
+            self._replace(rival, event, path)
+        else:
+            self._merge_into(rival, event, path)
+        if is_kept:
+            line.kept = event
+        is_retry = h.GENERATION in arrival.headers
+        if uniqueness.debounce and not is_retry and line.deferral is not Deferral.RETRY:
+            quiet_at = min(arrival.ready_at + uniqueness.debounce, event.since + uniqueness.debounce_max)
+            self._tree.defer(leaf(path), Deferral.DEBOUNCE, quiet_at)
+        return is_kept
+
+    def start(self, number: int, path: LinePath) -> Kept | None:
+        """Records that an event leaves its line to run. Returns what the line knew of it, if it was the kept one."""
+        line = self._tree.line(leaf(path))
+        event = line.kept
+        if event is None or event.number != number:
+            return None
+        if event.keep == "latest":
+            line.kept = None
+        if self._tree.limits[leaf(path)[:1]][0] != 1:
+            line.started = event
+        return event
+
+    def take_back(self, event: Kept, path: LinePath) -> int | None:
+        """Compares an event that returns from a session with those that have come since. Returns the priority at
+        which it waits again, or None if it has been replaced."""
+        line = self._tree.line(leaf(path))
+        if line.kept is not None and line.kept.number == event.number:
+            return line.kept.priority
+        if line.kept is not None:
+            self._events.load([event.number, line.kept.number])
+        if not self._events.exists(event.number):
+            return None
+        started = line.started
+        is_other_start = started is not None and started.number != event.number and started.key == event.key
+        if started is not None and is_other_start and started.published >= event.published:
+            self.discard(event.number, started.id)
+            return None
+        rival = self._rival_of(event, path)
+        if rival is not None and self._prevails(rival, event):
+            self._merge_into(rival, event, path)
+            return None
+        if rival is not None:
+            event.priority = max(event.priority, rival.priority)
+            if self._remove(rival.number, path):
+                self.discard(rival.number, event.id)
+        if rival is not None or line.kept is None:
+            line.kept = event
+        return event.priority
+
+    def _rival_of(self, event: Kept, path: LinePath) -> Kept | None:
+        """Returns the event that the line keeps for the same key. Forgets one that has been cancelled."""
+        line = self._tree.line(leaf(path))
+        kept = line.kept
+        if kept is not None and not self._events.exists(kept.number):
+            self._remove(kept.number, path)
+            line.kept = None
+            return None
+        return kept if kept is not None and kept.key == event.key else None
+
+    def _prevails(self, later: Kept, earlier: Kept) -> bool:
+        """Returns whether the event that has come to its line ``later`` is kept. An expired one displaces none."""
+        if self._events.has_expired(later.number, self._tree.now):
+            return False
+        if self._events.has_expired(earlier.number, self._tree.now):
+            return True
+        return later.keep == "latest" and later.published >= earlier.published
+
+    def _replace(self, rival: Kept, event: Kept, path: LinePath) -> None:
+        """Gives an event the position of its waiting rival, or a new one if its own priority is higher. A rival that
+        is held, or deep in a long line, stays."""
+        fifos = self._tree.fifos(leaf(path))
+        priority = fifos.priority_of(rival.number)
+        if priority is None:
+            self._tree.add(path, event.priority, event.number)
+            return
+        self._stop_awaiting(rival.number, path)
+        self.discard(rival.number, event.id)
+        fifos.replace(priority, rival.number, event.number)
+        own_priority = event.priority
+        event.priority = priority
+        self._raise_priority(event, own_priority, path)
+
+    def _merge_into(self, kept: Kept, duplicate: Kept, path: LinePath) -> None:
+        self.discard(duplicate.number, kept.id)
+        self._raise_priority(kept, duplicate.priority, path)
+
+    def _raise_priority(self, event: Kept, priority: int, path: LinePath) -> None:
+        fifos = self._tree.fifos(leaf(path))
+        waits_at = fifos.priority_of(event.number)
+        event.priority = max(event.priority, priority)
+        if waits_at is not None and waits_at < priority:
+            fifos.remove(waits_at, event.number)
+            fifos.append(priority, event.number)
+
+    def _remove(self, number: int, path: LinePath) -> bool:
+        """Takes a waiting event out of its line, and returns whether it was found."""
+        fifos = self._tree.fifos(leaf(path))
+        priority = fifos.priority_of(number)
+        if priority is None:
+            return False
+        self._stop_awaiting(number, path)
+        fifos.remove(priority, number)
+        self._tree.count(path, -1)
+        return True
+
+    def _stop_awaiting(self, number: int, path: LinePath) -> None:
+        line = self._tree.line(leaf(path))
+        if line.deferral is Deferral.RETRY and line.retrying == number:
+            self._tree.end_deferral(line)
+
+    # The duplicates
+
+    def discard(self, number: int, winner: str = "") -> None:
+        """Appends an event to the duplicates. ``winner`` is the id of the event that is kept instead."""
+        self._tree.fifos(DUPLICATES).append(0, number)
+        self._tree.head.duplicates += 1
+        if winner:
+            self._winners[number] = winner
+
+    def pop_duplicates(self, most: int) -> dict[int, str]:
+        """Removes up to ``most`` duplicates, and returns the ids of their winners by their numbers."""
+        numbers = []
+        for _ in range(min(most, self._tree.head.duplicates)):
+            number = self._tree.fifos(DUPLICATES).pop(0)
+            assert isinstance(number, int)
+            numbers.append(number)
+        self._tree.head.duplicates -= len(numbers)
+        self._load_winners([number for number in numbers if number not in self._winners])
+        return {
+            number: self._winners.pop(number, "") or self._stored_winners(number).pop(number, "")
+            for number in numbers
+        }
+
+    def store_winners(self) -> None:
+        """Moves the winners of the duplicates that nobody has taken in this round into rows."""
+        self._load_winners(list(self._winners))
+        for number, winner in self._winners.items():
+            self._stored_winners(number)[number] = winner
+        self._winners.clear()
+
+    def _load_winners(self, numbers: Sequence[int]) -> None:
+        self._tree.rows.load(map(_row_of, numbers))
+
+    def _stored_winners(self, number: int) -> dict[int, str]:
+        return self._tree.rows.get(_row_of(number), _winners_decoder, _NO_WINNERS)
+
+
+def _row_of(number: int) -> str:
+    return f"{_WINNERS}{number // _NUMBERS_IN_ROW}"
