@@ -189,3 +189,48 @@ def test_each_priority_leaves_a_fifth_of_its_starts_to_the_lower_ones(postroom):
         export.with_options(priority=priority).enqueue_many([(priority,)] * 110)
     postroom.drain()
     assert Counter(ran[:125]) == {2: 100, 1: 20, 0: 4, -1: 1}
+
+
+def test_the_retry_of_an_older_value_does_not_follow_a_newer_one(postroom):
+    stored = []
+    newer = []
+
+    @job(unique_by="product")
+    def push_price(product: int, cents: int) -> None:
+        if cents == 100 and not newer:
+            newer.append(push_price.enqueue(product, 200))
+            raise Retry(after=60)
+        stored.append(cents)
+
+    older = push_price.enqueue(7, 100)
+    postroom.drain()
+    assert stored == [200]
+    assert newer[0] in push_price.status(older).error
+
+
+@pytest.mark.parametrize(("keep", "sent"), [("first", [0]), ("latest", [0, 1, 2])])
+def test_delayed_calls_are_merged_only_if_the_first_is_kept(postroom, keep, sent):
+    ran = []
+
+    @job(unique_by="user", keep=keep)
+    def send_digest(user: int, number: int) -> None:
+        ran.append((number, broker().clock() - began))
+
+    began = broker().clock()
+    ids = [send_digest.with_options(delay=600 * (number + 1)).enqueue(7, number) for number in range(3)]
+    assert send_digest.status(ids[0]).state == "delayed"
+    postroom.drain()
+    assert ran == [(number, pytest.approx(600 * (number + 1), abs=30)) for number in sent]
+
+
+def test_a_job_stays_delayed_if_a_deploy_removes_its_unique_key(postroom):
+    starts = []
+
+    @job
+    def remind() -> None:
+        starts.append(broker().clock())
+
+    due = broker().clock() + 600
+    broker().publish(remind.queue.name, [Message(new_id(), b"{}", {"postroom-not-before": due}, time.time())], 0, 1)
+    postroom.drain()
+    assert starts == [pytest.approx(due, abs=30)]

@@ -142,13 +142,13 @@ class KeyRules(Struct, frozen=True):
         path = self.path_of(headers)
         return path[0] if path else QUEUE
 
-    def field_of(self, kind: str) -> str | None:
-        """Returns the payload's field by which this kind of line is named, if that is known."""
+    def fields_of(self, kind: str) -> tuple[str, ...]:
+        """Returns the payload's fields by which tenants or the keys of a limit are named, as far as that is known."""
         if kind == TENANT and self.fair:
-            return self.fields.get(h.FAIR_KEY)
+            return stored_keys.field_names(self.fields.get(h.FAIR_KEY))
         if kind != QUEUE and kind == self.throttled_level:
-            return self.fields.get(h.LIMIT_KEY)
-        return None
+            return stored_keys.field_names(self.fields.get(h.LIMIT_KEY) or self.fields.get(h.UNIQUE_BY))
+        return ()
 
 
 def unique_key(headers: Headers) -> UniqueKey | None:

@@ -111,6 +111,11 @@ def labelled_key(label: str, key: str) -> str:
     return bounded_key(f"{label}={key}")
 
 
+def field_names(text: str | None) -> tuple[str, ...]:
+    """Returns the names of the fields in a source's text. A function's key has no source, and so no fields."""
+    return () if text is None else tuple(field.names[0] for field in _parsed(text).fields)
+
+
 def lacks_keys(sources: Mapping[str, str], headers: Headers) -> bool:
     return bool(sources) and any(_source_to_read(sources, header, headers) for header in _KEY_HEADERS)
 

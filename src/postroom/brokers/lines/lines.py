@@ -1,18 +1,4 @@
-"""Decides which events of a queue with keys, limits or priorities start next: a tree of lines.
-
-A line has a FIFO for each priority, whose entries are events or other lines. An event waits at the end of its path:
-the queue, then its tenant, then its ordering key or unique key. To start an event, take the first entry at each
-level. A line that has more events then goes to the end of its parent, and a closed line leaves its parent, so that it
-costs nothing. Every option is a property of a line:
-
-    fair_by      a tenant goes to the end of the queue's line after each start
-    priority     which FIFO is read
-    limit        the line is closed while so many of its events are held
-    order_by     a limit of 1; a retry goes to the front, and closes the line for its delay
-    rate         the line is closed for a time after a start
-    debounce     the line is closed for a time after an arrival
-    unique_by    the line keeps one event, also during a retry, and moves its rivals to the line of duplicates
-    hold=True    the line is closed for the time that a Retry names
+"""Decides which events of a queue with keys, limits or priorities start next. README.md explains how.
 
 An event counts as running from ``take`` to ``release``. It may have been cancelled while it waited. Then it is either
 skipped, or taken and released like any other.
@@ -403,7 +389,7 @@ class Lines:
         earlier._tree.rows.load(names)
         for name in (QUEUE, *names):
             kind = name[:1]
-            if rules.field_of(kind) != self.rules.field_of(kind):
+            if rules.fields_of(kind) != self.rules.fields_of(kind):
                 continue
             before = earlier._tree.line(name)
             line = self._tree.line(name)

@@ -219,6 +219,8 @@ class TableSession(Session):
         self._hold(deliveries)
         unwanted = [delivery for delivery in deliveries if delivery.queue not in self._prefetch]
         if unwanted:
+            for delivery in unwanted:
+                delivery.is_unstarted = True
             self.give_back(unwanted)
             deliveries = [delivery for delivery in deliveries if delivery.queue in self._prefetch]
         if deliveries:

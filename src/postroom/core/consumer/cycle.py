@@ -65,8 +65,9 @@ class Cycle:
                 self.arrivals.add(queue.name)
             event = self._in_flight.arrived(delivery)
             is_new = event.state is InFlightState.WAITING  # otherwise it has run here before a connection was lost
+            delivery.is_unstarted = is_new and queue.gate.has_rate
             if is_new and delivery.is_duplicate and h.BURYING not in delivery.message.headers:
-                self._settlement.replaced(event)
+                self._settlement.replaced(event, delivery.replaced_by)
             elif is_new and queue.recovery.is_in_doubt(event):
                 in_doubt.setdefault(queue, []).append(event)
             elif is_new and queue.prefetch is None:
@@ -101,6 +102,9 @@ class Cycle:
         if len(delivery.message.body) > declared.max_bytes:
             self._settlement.too_large(event, declared.max_bytes)
             return
+        if h.NOT_BEFORE in delivery.message.headers and (delay := self._until_due(event, queue)):
+            self._settlement.postpone(event, delay)
+            return
         if queue.recovery.divert(event):
             return
         if queue.after_outage and delivery.returns == 0:
@@ -115,10 +119,17 @@ class Cycle:
             self._settlement.postpone(event, delay)
             return
         if (duplicate := queue.gate.add(event)) is not None:
-            self._settlement.replaced(duplicate)
+            self._settlement.replaced(duplicate, queue.waiting.kept_for(duplicate))
         if not self._admitted:
             asyncio.get_running_loop().call_soon(self._feed)
         self._admitted[queue.name] = queue
+
+    def _until_due(self, event: InFlightEvent, queue: QueueState) -> float:
+        """Returns the rest of an event's delay, if it was to wait in a line that a deploy has removed."""
+        if queue.gate.retries_in_broker(event) or queue.gate.keeps_place(event):
+            return 0.0
+        due = h.moment(event.delivery.message.headers, h.NOT_BEFORE) or 0.0
+        return max(0.0, due - self._settlement.moment().now)
 
     # 3. Dispatch
 

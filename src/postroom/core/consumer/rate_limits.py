@@ -77,6 +77,8 @@ class RateLimits:
         busy = Counter(self._key(event) for event in running)
         for event in waiting:
             key = self._key(event)
+            if interval and _has_expired(event):  # Its executor only drops it.
+                return event
             if (at_once and busy[key] >= at_once) or self._next.get(key, 0.0) > now:
                 continue
             self.started(event)
@@ -86,6 +88,7 @@ class RateLimits:
     def started(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limit."""
         now, key = time.monotonic(), self._key(event)
+        event.delivery.is_unstarted = False
         if self.throttle.interval:
             if len(self._next) > MAX_KEYS:
                 self._next = {key: moment for key, moment in self._next.items() if moment > now}
@@ -100,7 +103,10 @@ class RateLimits:
             return set()
         key = self._key(started)
         behind = [event for event in waiting if self._key(event) == key and not event.noted]
-        return set(behind[int(MAX_SAVED_UP / self.throttle.interval) :])
+        surplus = set(behind[int(MAX_SAVED_UP / self.throttle.interval) :])
+        for event in surplus:
+            event.delivery.is_unstarted = False  # The late start has used its share of the rate.
+        return surplus
 
     def has_room(self, suspect: InFlightEvent, running: Iterable[InFlightEvent]) -> bool:
         """Returns whether the limits let the suspect start beside the ``running`` events. A wait for the rate of
@@ -184,6 +190,11 @@ class RateLimits:
             self._put_off_of[key] -= 1
             if not self._put_off_of[key]:
                 del self._put_off_of[key]
+
+
+def _has_expired(event: InFlightEvent) -> bool:
+    deadline = h.moment(event.delivery.message.headers, h.DEADLINE)
+    return deadline is not None and deadline <= time.time()
 
 
 def _until_needed(event: InFlightEvent, work: float) -> float:

@@ -297,11 +297,14 @@ class Settlement:
             event, Failed(FailureKind.NEWER, ErrorInfo("", why), "", 0.0, 0.0, queue=event.delivery.queue, places=[])
         )
 
-    def replaced(self, event: InFlightEvent) -> None:
-        """Drops an event that ``unique_by`` has found to be a duplicate."""
+    def replaced(self, event: InFlightEvent, kept: str) -> None:
+        """Drops an event that ``unique_by`` has found to be a duplicate. ``kept`` is the id of the event that does
+        its work, if that is known."""
         rules = self._queues[event.delivery.queue].declaration.keys
         uniqueness = None if rules is None else rules.uniqueness_of(event.delivery.message.headers)
         reason = SKIPPED if uniqueness is not None and uniqueness.keep == "first" else REPLACED
+        if kept:
+            reason += f": {kept}"
         self._log.replaced(event.delivery, reason)
         self._drop_unstarted(event, reason)
 
@@ -388,7 +391,7 @@ class Settlement:
         elif isinstance(verdict, Ack):
             self._acknowledge([event])
         elif isinstance(verdict, Reschedule) and self._gate_of(event).retry_here(event, verdict):
-            # Store the attempts for the next consumer, if the broker can. That consumer gets its own 10 minutes.
+            # Store the attempts for the next consumer, if the broker can.
             noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
             self.tasks.start(self._session.note(event.delivery, noted))
         else:

@@ -59,6 +59,10 @@ class WaitingEvents(deque[InFlightEvent]):
             self[place] = event
         return other
 
+    def kept_for(self, duplicate: InFlightEvent) -> str:
+        """Returns the id of the event that ``add_unique`` has kept instead of this one."""
+        return next(event.delivery.message.id for event in self if event.unique == duplicate.unique)
+
     def put_back(self, events: list[InFlightEvent]) -> None:
         """Puts the events back at the front, in their order. They stay behind older events with a recorded start,
         because an executor that is over its memory limit gives those back one at a time."""
