@@ -632,11 +632,19 @@ class MemorySession(Session):
             most = 0
         taken: list[QueuedEvent] = []
         left: list[QueuedEvent] = []
+        running_keys = self._running_keys(name)
         for number, event in enumerate(queue.ready):
             wanted = number < most if number < urgent else len(taken) < room
-            (taken if wanted else left).append(event)
+            may_start = wanted and h.key(event.message.headers) not in running_keys
+            (taken if may_start else left).append(event)
         queue.ready = left
         return [self.hand_out(name, event) for event in taken]
+
+    def _running_keys(self, name: str) -> set[str]:
+        """Returns the ordering keys of the events that sessions have taken from the queue's lines."""
+        sessions = (session for session in self._broker.sessions if name in session.keyed)
+        keys = (h.key(event.message.headers) for session in sessions for event in session.held[name].values())
+        return {key for key in keys if key is not None}
 
     def hand_out(self, queue: str, event: QueuedEvent) -> Delivery:
         """Makes this session the holder of an event, and returns the delivery."""

@@ -64,7 +64,7 @@ WITH me AS MATERIALIZED (
     ) newest
     WHERE EXISTS (SELECT FROM me)
       AND ($5 OR NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused))
-      AND ($5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder <> $3))
+      AND ($5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder IS NOT NULL))
 ), back AS MATERIALIZED (
     SELECT id, returns, its.place, seqs[:$2] AS first, seqs[$2 + 1:] AS rest FROM position, postroom.claims its
     WHERE lane = $1 AND holder IS NULL AND position.seq > 0 ORDER BY its.place, seqs[1] LIMIT 1

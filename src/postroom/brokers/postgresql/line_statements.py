@@ -1,4 +1,4 @@
-"""The SQL for the lines of a queue (``lines.py``). In all statements $1 is the queue.
+"""The SQL for the lines of a queue (``lines.py``). $1 is the queue, unless a comment says otherwise.
 
 Each change gives a row of ``lines`` a higher version, and a reader takes the highest. So it passes none of the old
 rows that an open transaction keeps.
@@ -6,7 +6,9 @@ rows that an open transaction keeps.
 
 from typing import Final
 
-from .claims import late_events
+from postroom.base.wire import headers as h
+
+from .claims import EXCLUSIVE_PLACE, late_events
 from .lanes import LINES
 from .liveness import IS_REGISTERED
 from .schema import NOW
@@ -165,7 +167,7 @@ UPDATE postroom.lines SET version = version + 1, state = '' WHERE ctid = {_newes
 
 LOCK_ALL: Final = "SELECT pg_advisory_xact_lock(number) FROM unnest($1::bigint[]) number"
 
-# Keeps foreign sessions out of the lanes, by a claim without events that the position of each lane lists as held.
+# Keeps ``claims.CLAIM`` out of the lanes, by a claim without events that the position of each lane lists as held.
 # The positions go back to the beginning, from where a foreign session can find every event later. If one has
 # moved them, the lines are discarded. The claims of earlier foreign sessions are listed as held too, because their
 # events are now ahead of the positions.
@@ -203,6 +205,65 @@ SELECT true FROM allowed
 
 # $2 session
 REMOVE_FENCE: Final = f"DELETE FROM postroom.claims WHERE lane = $1 || '{LINES}' AND holder = $2"  # noqa: S608
+
+_QUEUE_OF_LANE: Final = "split_part($1, '#', 1)"
+# The headers may be invalid JSON, so they are not parsed. Keys that differ only after a quote count as the same.
+_ORDERING_KEY: Final = f"""substring(headers FROM '"{h.KEY}": *"([^"]*)')"""
+
+# The claim of a foreign session in a lane whose position says nothing about who holds what. It searches the lane from
+# its beginning, so it is slower than ``claims.CLAIM``. It needs the lock of the lines, and then that of the lane.
+# $1 lane, $2 limit, $3 session, $4 id of the new claim
+# Returns the number of events, or no row if the lane is for ``claims.CLAIM``.
+CLAIM_PAST_FENCE: Final = f"""
+WITH position AS MATERIALIZED (
+    -- No row unless the lane is fenced. Beyond 0, a position may also list claims by which release 0.4 owns a shard.
+    SELECT * FROM (SELECT * FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) newest
+    WHERE EXISTS (SELECT FROM postroom.claims
+                  WHERE id = ANY (newest.held) AND holder IS NOT NULL AND (newest.seq = 0 OR place < 0))
+      AND EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
+      AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = {_QUEUE_OF_LANE} AND paused)
+), holding AS MATERIALIZED (
+    -- The fences, and all claims that sessions hold in this lane.
+    SELECT its.id, its.place, seqs FROM position, postroom.claims its
+    WHERE holder IS NOT NULL AND (its.lane = $1 OR its.id = ANY (held))
+), in_hand AS MATERIALIZED (
+    SELECT place, unnest(seqs) AS seq FROM holding
+), running_keys AS MATERIALIZED (
+    -- The ordering keys of the events that sessions have taken from the lines.
+    SELECT key FROM in_hand, LATERAL (
+        SELECT {_ORDERING_KEY} AS key FROM postroom.events WHERE lane = $1 AND seq = in_hand.seq OFFSET 0) e
+    WHERE place = {EXCLUSIVE_PLACE} AND key IS NOT NULL
+), taken AS MATERIALIZED (
+    SELECT seq FROM postroom.events
+    WHERE lane = $1 AND EXISTS (SELECT FROM position) AND seq NOT IN (SELECT seq FROM in_hand)
+      AND ({_ORDERING_KEY} IN (SELECT key FROM running_keys)) IS NOT TRUE
+    ORDER BY seq LIMIT $2
+), outcome AS MATERIALIZED (
+    -- The lane reopens when no session uses the lines, and no free event is left before one that is held.
+    SELECT count(*) AS size, greatest(max(seq), (SELECT max(seq) FROM in_hand), 0) AS last,
+           NOT EXISTS (SELECT FROM holding WHERE place < 0)
+               AND (count(*) < $2 OR max(seq) >= ALL (SELECT seq FROM in_hand)) AS reopens
+    FROM taken HAVING EXISTS (SELECT FROM position)
+), claim AS (
+    INSERT INTO postroom.claims (id, place, holder, lane, seqs)
+    SELECT $4, place + 1, $3, $1, ARRAY(SELECT seq FROM taken ORDER BY seq) FROM position, outcome WHERE size > 0
+), next AS (
+    -- Until the lane reopens, its position stays at 0 and lists the new claim too.
+    UPDATE postroom.positions SET place = place + 1, seen = pg_current_snapshot(),
+        seq = CASE WHEN reopens THEN last ELSE 0 END,
+        held = CASE WHEN reopens THEN '{{}}' ELSE ARRAY(SELECT id FROM holding) || $4::bigint END
+    FROM outcome WHERE lane = $1 AND place = (SELECT place FROM position) AND (size > 0 OR reopens)
+    RETURNING true
+), stale AS (
+    -- The search finds returned events without their claims.
+    DELETE FROM postroom.claims WHERE lane = $1 AND holder IS NULL AND EXISTS (SELECT FROM next)
+), discarded AS (
+    -- The lines do not know the new claim. This also fails every round that is under way.
+    UPDATE postroom.lines SET version = version + 1, state = ''
+    WHERE ctid = {_newest(_NO_KEY, "ctid", _QUEUE_OF_LANE)} AND EXISTS (SELECT FROM taken)
+)
+SELECT size FROM outcome
+"""  # noqa: S608
 
 # A session that deletes ready events counts as foreign, so that the lines are not used meanwhile. $2 session
 INTERRUPT: Final = f"""

@@ -30,7 +30,7 @@ from postroom.brokers.tables.publish import NOTIFY_HORIZON
 from postroom.brokers.tables.subscriptions import Subscriptions
 from postroom.errors import BrokerError
 
-from . import arrays, claims, faults
+from . import arrays, claims, faults, line_statements
 from .connection import IMPATIENT, Connection
 from .lanes import LINES, SUBSCRIBERS, URGENT, beside, event_number, lanes, queue_of
 from .round_trip import Result, RoundTrip
@@ -73,7 +73,7 @@ class Lane(Struct, eq=False):
     """This session's view of a lane (see ``lanes.py``).
 
     - ``empty``: the last claim or poll found nothing more for this session.
-    - ``blocked``: the cause was a pause or another session's claim, so the next poll tries again.
+    - ``blocked``: the lane was paused or fenced, so every poll tries again.
     - ``drained``: the last claim took all that there was, so the next one is probably small."""
 
     name: str
@@ -377,10 +377,14 @@ class Turn:
         for subscription in _next_in_turn(self._subscriptions.active()):
             for lane, limit in _shares(subscription):
                 claim = Claim(new_claim_id(self._session), lane.name, 0)
+                if lane.blocked:
+                    trip.execute(claims.LOCK, (claims.lock_of_lines(self._server.schema, subscription.queue),))
                 trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
                 values = lane.name, limit, self._session, claim.id
                 if lane.drained:
                     taken = trip.execute(claims.CLAIM_ALL, values)
+                elif lane.blocked:
+                    taken = trip.execute(line_statements.CLAIM_PAST_FENCE, values)
                 else:
                     taken = trip.execute(claims.CLAIM, (*values, False))
                 asked.append((subscription, lane, limit, claim, taken))
@@ -394,6 +398,10 @@ class Turn:
                 if lane.drained:
                     size = rows[0][0] if rows else 0
                     lane.empty, lane.blocked = bool(rows), False
+                elif lane.blocked:
+                    size = rows[0][0] if rows else 0
+                    lane.blocked = bool(rows)
+                    lane.empty = lane.blocked and size < limit
                 else:
                     size, given_back = rows[0] if rows else (0, False)
                     lane.empty, lane.blocked = size < limit and not given_back, bool(rows) and size == 0
