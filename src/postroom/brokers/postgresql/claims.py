@@ -1,8 +1,6 @@
 """The statements with which a session claims and settles events.
 
-A claim locks its lane, so claims are serialised. All events that the previous claim could see, up to its last number,
-have been handed out. So the next claim takes, in this order: claims that were given back; events with lower numbers
-that were committed since; events with higher numbers."""
+``README.md`` in this package explains the claim, with an example."""
 
 from functools import cache
 from typing import Final
@@ -53,11 +51,12 @@ LOCK: Final = "SELECT pg_advisory_xact_lock($1), set_config('synchronous_commit'
 # $1 lane, $2 limit, $3 session, $4 id of the new claim, $5 whether to claim from a paused or fenced lane too
 # Returns the number of events, and whether they were given back: then others may wait behind them, however few. The
 # number is 0 if the session may not claim from this lane now, and there is no row if the lane is empty.
-# Lines leave a lane's position at 0. All events are ahead of it, so claims that were given back would repeat some.
 CLAIM: Final = f"""
 WITH me AS MATERIALIZED (
+    -- The row of the session, locked so that nobody removes it before the commit.
     SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE
 ), position AS MATERIALIZED (
+    -- How far the lane is handed out. No row, so no claim, if the session is gone or the lane is paused or fenced.
     SELECT *, pg_current_snapshot() AS now FROM (
         (SELECT place, seq, seen, held FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1)
         UNION ALL SELECT 0, 0, '1:1:', '{{}}' LIMIT 1
@@ -66,18 +65,22 @@ WITH me AS MATERIALIZED (
       AND ($5 OR NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused))
       AND ($5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder IS NOT NULL))
 ), back AS MATERIALIZED (
+    -- The oldest returned claim, split at the limit. If there is one, nothing else is taken.
     SELECT id, returns, its.place, seqs[:$2] AS first, seqs[$2 + 1:] AS rest FROM position, postroom.claims its
     WHERE lane = $1 AND holder IS NULL AND position.seq > 0 ORDER BY its.place, seqs[1] LIMIT 1
 ), late AS MATERIALIZED (
+    -- All events up to the position that its snapshot has not seen.
     SELECT seq, row_number() OVER (ORDER BY seq) AS number FROM (
         SELECT e.seq FROM position, LATERAL {late_events("$1", "position")} e
     ) missed WHERE NOT EXISTS (SELECT FROM back)
 ), ahead AS MATERIALIZED (
+    -- The events beyond the position, as far as the late ones leave room.
     SELECT e.seq FROM position, LATERAL (
         SELECT e.seq FROM postroom.events e WHERE lane = $1 AND e.seq > position.seq
         ORDER BY e.seq LIMIT greatest(0, $2 - (SELECT count(*) FROM late))) e
     WHERE NOT EXISTS (SELECT FROM back)
 ), claim AS (
+    -- The new claim. Returned events keep their place and their count of returns.
     INSERT INTO postroom.claims (id, place, holder, returns, lane, seqs)
     SELECT $4, place, $3, returns, $1, first FROM back
     UNION ALL
@@ -85,22 +88,28 @@ WITH me AS MATERIALIZED (
     FROM (SELECT seq FROM late WHERE number <= $2 UNION ALL SELECT seq FROM ahead) taken HAVING count(*) > 0
     RETURNING cardinality(seqs) AS size
 ), beyond AS (
+    -- Late events over the limit become returned claims, because the new snapshot no longer marks them as late.
     INSERT INTO postroom.claims (id, place, lane, seqs)
     SELECT {UNHELD_ID}, (SELECT place + 1 FROM position), $1, array_agg(seq ORDER BY seq)
     FROM late WHERE number > $2 GROUP BY (number - 1) / 1000
 ), used AS (
+    -- The returned claim is deleted if all of it was taken.
     DELETE FROM postroom.claims WHERE id = (SELECT id FROM back WHERE cardinality(rest) = 0)
 ), stale AS (
+    -- At position 0, which lines leave behind, all events are ahead. Returned claims would repeat some.
     DELETE FROM postroom.claims WHERE (SELECT seq FROM position) = 0 AND lane = $1 AND holder IS NULL
 ), cut AS (
+    -- The returned claim keeps what was over the limit.
     UPDATE postroom.claims SET seqs = (SELECT rest FROM back)
     WHERE id = (SELECT id FROM back WHERE cardinality(rest) > 0)
 ), next AS (
+    -- The new position. It keeps the old snapshot if late events were not looked for.
     INSERT INTO postroom.positions (lane, place, seq, seen, held)
     SELECT $1, place + 1, coalesce((SELECT max(seq) FROM ahead), seq),
            CASE WHEN EXISTS (SELECT FROM back) THEN seen ELSE now END, held
     FROM position WHERE EXISTS (SELECT FROM claim)
 ), old AS (
+    -- The position that it replaces.
     DELETE FROM postroom.positions
     WHERE lane = $1 AND place = (SELECT place FROM position) AND EXISTS (SELECT FROM claim)
 )
@@ -113,6 +122,7 @@ UNION ALL SELECT 0, false WHERE NOT EXISTS (SELECT FROM position)
 # $1 to $4 as above. Returns the number of events, or no row if only ``CLAIM`` can handle the lane as it is now.
 CLAIM_ALL: Final = f"""
 WITH new AS MATERIALIZED (
+    -- The late and the next events, up to one over the limit. No row if the lane is fenced or has returned claims.
     SELECT place, ARRAY(
         SELECT seq FROM (
             (SELECT e.seq FROM postroom.events e WHERE lane = $1 AND e.seq > position.seq ORDER BY e.seq)
@@ -125,9 +135,11 @@ WITH new AS MATERIALIZED (
       AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused)
       AND (SELECT true FROM postroom.claims WHERE lane = $1 AND holder IS NULL ORDER BY place LIMIT 1) IS NULL
 ), claim AS (
+    -- The new claim, if they all fit.
     INSERT INTO postroom.claims (id, place, holder, lane, seqs)
     SELECT $4, place + 1, $3, $1, seqs FROM new WHERE cardinality(seqs) BETWEEN 1 AND $2
 ), next AS (
+    -- The position moves past them.
     UPDATE postroom.positions SET place = place + 1, seen = pg_current_snapshot(),
         seq = greatest(seq, (SELECT seqs[cardinality(seqs)] FROM new))
     WHERE lane = $1 AND place = (SELECT place FROM new WHERE cardinality(seqs) BETWEEN 1 AND $2)
