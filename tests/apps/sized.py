@@ -88,10 +88,13 @@ def crowds() -> None:
         time.sleep(service_free_at[0] - time.monotonic())
 
 
+outages = random.Random(1)  # its own, so that the worker's jitter does not change which jobs fail
+
+
 @job("unreliable", max_attempts=1)
 def unreliable() -> None:
     wait(0.5)
-    if random.random() < 0.25:
+    if outages.random() < 0.25:
         raise ConnectionError("this customer's endpoint is gone")
 
 

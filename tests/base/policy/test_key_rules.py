@@ -18,7 +18,7 @@ def event(description: str, **more: Header) -> Headers:
         event("of another key", **{"limit-key": "b"}),
         event("of an earlier declaration", **{"unique-by": "chapter"}),
         event("of another version", version=2),
-        event("may expire", deadline=9.0),
+        event("awaits its burial", burying=True),
         event("a request", **{"reply-to": "somebody"}),
         event("cancels another", cancels=True),
         event("from a queue with limits", **{"unique-by": ""}),
