@@ -20,11 +20,17 @@ class Retry(Signal):
         after: The delay, in seconds or as a ``timedelta``, up to a year.
         max_attempts: If given, the retry counts as a failed attempt, and the event becomes a dead letter after this
             many. Otherwise no attempt is counted.
+        hold: Whether the other events of its key wait for ``after`` too, on all workers. The key is that of
+            ``limit_by`` or ``fair_by``, or else of ``order_by`` or ``unique_by``. An event without a key holds its
+            whole queue. Running events go on, and the hold also applies if this attempt was the last.
     """
 
     max_attempts: int | None = None  # here too, because a subclass may set only ``after``
+    hold: bool = False
 
-    def __init__(self, reason: str = "", *, after: float | timedelta, max_attempts: int | None = None) -> None:
+    def __init__(
+        self, reason: str = "", *, after: float | timedelta, max_attempts: int | None = None, hold: bool = False
+    ) -> None:
         seconds: float = in_seconds(after)
         if not 0 <= seconds <= 365 * 86400:
             raise ValueError(f"Retry(after={after!r}): give seconds or a timedelta, from 0 to a year")
@@ -33,6 +39,7 @@ class Retry(Signal):
         super().__init__(reason or f"the worker asked for a retry in {seconds:g} s")
         self.after = seconds
         self.max_attempts = max_attempts
+        self.hold = hold
 
 
 class Bury(Signal):

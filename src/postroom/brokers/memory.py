@@ -54,7 +54,14 @@ class Queue:
         self.delayed: list[QueuedEvent] = []
         self.dead: list[Message] = []
         self.paused = False
+        self.held_until = 0.0
         self.lines = StoredLines()
+
+    def closed_until(self, now: float) -> float:
+        """Returns when the queue's hold ends. It is infinite while the queue is paused, and 0 while it is open."""
+        if self.paused:
+            return math.inf
+        return self.held_until if self.held_until > now else 0.0
 
     def push(self, event: QueuedEvent) -> None:
         """Inserts an event among the ready ones, at its place."""
@@ -193,6 +200,7 @@ class MemoryBroker(Broker):
                 consumers=sum(session.takes(queue) for session in self.sessions),
                 oldest=max((self.clock() - event.since for event in state.ready), default=None),
                 paused=state.paused,
+                held_for=max(0.0, state.held_until - self.clock()),
             )
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
@@ -314,6 +322,8 @@ class MemoryBroker(Broker):
     def set_paused(self, queue: str, paused: bool) -> None:
         with self.lock:
             self.queue(queue).paused = paused
+            if not paused:
+                self.queue(queue).held_until = 0.0
         self.wake()
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
@@ -406,19 +416,20 @@ def copied(message: Message, headers: Headers | None = None) -> Message:
 
 class Subscription(Struct):
     """A session's subscription to a queue. ``taken`` counts the slots that were free while urgent events were ready.
-    ``paused`` is the state that was last reported to the listener."""
+    ``closed_until`` is the queue's state that was last reported to the listener."""
 
     prefetch: int = 0
     keys: KeyDemand | None = None
     beyond: int = 0
     taken: int = 0
-    paused: bool = False
+    closed_until: float = 0.0
 
 
 class MemorySession(Session):
     """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag, and
     ``thread`` runs its loop. ``number`` names it in the lines, which know nothing of its ``doubles``."""
 
+    stores_holds = True
     _tags = count(1)  # of all sessions, so that settling an event late finds nothing
 
     def __init__(self, broker: MemoryBroker, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
@@ -505,6 +516,17 @@ class MemorySession(Session):
                     self._return(delivery.queue, delivery.tag)
             self._broker.wake()
 
+    def hold(self, delivery: Delivery, seconds: float) -> None:
+        with self._broker.lock:
+            keyed = self.keyed.get(delivery.queue)
+            if keyed is not None and (line := keyed.demand.rules.held_line(delivery.message.headers)):
+                keyed.hold(line, seconds)
+                self.wake()  # first, so that its round stores the hold before another session has one
+            else:
+                queue = self._broker.queue(delivery.queue)
+                queue.held_until = max(queue.held_until, self._broker.clock() + seconds)
+            self._broker.wake()
+
     def delete(self, queue: str, tag: int) -> QueuedEvent | None:
         """Removes and returns an event if this session holds it. The caller holds the lock."""
         event = self.held[queue].pop(tag, None)
@@ -568,21 +590,29 @@ class MemorySession(Session):
             if self not in self._broker.sessions:
                 return
             queues = {name: self._broker.queue(name) for name in self._subscriptions}
-            changed = [name for name, state in self._subscriptions.items() if state.paused != queues[name].paused]
+            now = self._broker.clock()
+            closed = {name: queue.closed_until(now) for name, queue in queues.items()}
+            changed = [name for name, state in self._subscriptions.items() if state.closed_until != closed[name]]
             for name in changed:
-                self._subscriptions[name].paused = queues[name].paused
+                self._subscriptions[name].closed_until = closed[name]
             taken = self._take_from_lines()
             for name, queue in queues.items():
-                if not queue.paused and self._subscriptions[name].keys is None:
+                if not closed[name] and self._subscriptions[name].keys is None:
                     taken += self._take(name, queue)
             delays = [queue.delayed[0].since for queue in queues.values() if queue.delayed]
+            delays += filter(None, closed.values())
             due = min([*delays, *(keyed.timer for keyed in self.keyed.values())], default=math.inf)
             if self._timer is not None:
                 self._timer.cancel()
             if due < math.inf:
                 self._timer = self._loop.call_later(max(0.001, due - self._broker.clock()), self.wake)
         for name in changed:
-            (self._listener.paused if queues[name].paused else self._listener.resumed)(name)
+            if not closed[name]:
+                self._listener.resumed(name)
+            elif closed[name] == math.inf:
+                self._listener.paused(name)
+            else:
+                self._listener.held(name, closed[name] - now)
         if taken:
             self._listener.delivered(taken)
 
@@ -613,7 +643,9 @@ class MemorySession(Session):
             for session in sessions
         }
         has_foreign = len(subscribers) < len(demands)
-        return QueueView(self._broker.clock(), queue.lines, queue.ready, held, subscribers, has_foreign, queue.paused)
+        now = self._broker.clock()
+        is_closed = bool(queue.closed_until(now))
+        return QueueView(now, queue.lines, queue.ready, held, subscribers, has_foreign, is_closed)
 
     def _take(self, name: str, queue: Queue) -> list[Delivery]:
         """Moves ready events from the queue to this session, up to its prefetch and with urgent ones first, and

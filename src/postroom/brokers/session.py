@@ -91,12 +91,16 @@ class Listener(Protocol):
     def paused(self, queue: str) -> None:
         """Called when the queue is paused. The listener should give back the events that have not started."""
 
+    def held(self, queue: str, seconds: float) -> None:
+        """Called when a ``Session.hold`` has closed the whole queue for ``seconds`` from now, and again if another
+        extends that. The listener should give back the events that have not started."""
+
     def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         """Called when other consumers take over some keys of an ordered queue. ``which`` selects the deliveries with
         those keys. The listener should give back the ones that have not started; the session waits for the rest."""
 
     def resumed(self, queue: str) -> None:
-        """Called when the queue is resumed. Deliveries continue automatically."""
+        """Called when the queue's pause or hold has ended. Deliveries continue automatically."""
 
     def asked(self, question: Question) -> Answer:
         """Returns this consumer's answer to ``Broker.ask``. For a ``Cancel``, it first tries to cancel the event."""
@@ -104,6 +108,9 @@ class Listener(Protocol):
 
 class Session(ABC):
     """A consumer's subscriptions and the events that it holds. Settling a lost delivery does nothing."""
+
+    stores_holds = False
+    """Whether the session implements ``hold``."""
 
     @abstractmethod
     async def open(self) -> None:
@@ -172,6 +179,13 @@ class Session(ABC):
         """Requeues events that have not started, at their original positions. If the broker allows it, this does not
         increase ``Delivery.returns``. Does not wait for the broker."""
 
+    def hold(self, delivery: Delivery, seconds: float) -> None:
+        """Delivers no events of this one's key for ``seconds``, to any session. If it has no key, that applies to its
+        whole queue, until ``Broker.resume`` at most. A hold never shortens an earlier one, and outlives the session.
+
+        It does not wait for the broker, but takes effect before any later settlement. The delivery may be lost."""
+        raise NotImplementedError
+
     @property
     def in_hand_limit(self) -> InHandLimit | None:
         """The broker's acknowledgement timeout, if it has one. It is known once the session is open."""
@@ -200,8 +214,8 @@ class Session(ABC):
     @abstractmethod
     async def owed(self, queue: str) -> int:
         """Returns how many ready events of ``queue`` this session should be receiving now, so that a stalled
-        subscription can be detected. It is 0 if the session is not subscribed, the queue is paused, the prefetch is
-        reached, other consumers get the events, or the connection is lost. Raises BrokerError."""
+        subscription can be detected. It is 0 if the session is not subscribed, the queue is paused or held, the
+        prefetch is reached, other consumers get the events, or the connection is lost. Raises BrokerError."""
 
     @abstractmethod
     async def shared(self, queue: str) -> bool:

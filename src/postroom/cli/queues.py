@@ -169,7 +169,8 @@ def _remark(state: ListedQueue, bounds: Bounds) -> str:
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
     prefetched = (state.figures_or_empty.in_hand or 0) - (running_count(state) or 0)
     held = f"{count(prefetched)} PREFETCHED" if prefetched > 0 and state.reports else ""
-    return ", ".join(filter(None, (remark, held, flows)))
+    hold = f"HELD BY A RETRY FOR {span(state.held_for)}" if state.held_for else ""
+    return ", ".join(filter(None, (hold, remark, held, flows)))
 
 
 def _waiting(outbox: Waiting | None) -> str:

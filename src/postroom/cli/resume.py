@@ -1,4 +1,4 @@
-"""Resumes a paused queue."""
+"""Resumes a paused queue, or one that a job's ``Retry`` holds."""
 
 from typing import Any
 

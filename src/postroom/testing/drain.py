@@ -7,7 +7,7 @@ from contextlib import closing
 
 from msgspec import structs
 
-from postroom.base.policy.key_rules import Throttle
+from postroom.base.policy.key_rules import TENANT, Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.brokers.memory import MemoryBroker
@@ -165,6 +165,8 @@ class Drain(InlineConsumer):
         if rules is not None:
             unique = rules.unique if self._only is None else {}
             is_by_unique_key = bool(unique) and rules.throttle is not None and rules.throttle.unique
+            if rules.throttled_level == TENANT and not rules.fair:  # without its limit, the broker has no tenants
+                self.deliveries.holds.local_rules[declared.name] = rules
             rules = structs.replace(
                 rules, throttle=Throttle(unique=True) if is_by_unique_key else None, unique=unique
             )

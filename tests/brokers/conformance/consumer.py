@@ -149,6 +149,9 @@ class Consumer:
     def wait_regained(self, times: int = 1) -> None:
         self._wait(lambda: self._regained >= times, "told that the session is regained")
 
+    def hold(self, delivery: Delivery, seconds: float) -> None:
+        self._call(lambda: self._hold.hold(delivery, seconds))
+
     def reply(self, delivery: Delivery, reply: Reply) -> None:
         self._run(self._hold.reply(delivery, reply))
 
@@ -224,6 +227,9 @@ class _Listener:
     def paused(self, queue: str) -> None:
         with self._noted() as consumer:
             consumer._paused.append(queue)
+
+    def held(self, queue: str, seconds: float) -> None:
+        self.paused(queue)
 
     def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         with self._noted() as consumer:

@@ -51,6 +51,29 @@ def test_a_pause_stops_every_consumer_and_a_resume_starts_them(site: Site, broke
     assert sorted(got) == sorted(ids(sent))
 
 
+def test_a_hold_stops_every_consumer_and_is_never_shortened(site, broker, queue):
+    if not broker.keeps_lines:
+        pytest.skip("the consumer keeps the hold")
+    holder = site.consumer()
+    other = site.consumer()
+    broker.publish(queue, messages(1), 0, 30)
+    holder.subscribe(queue, 1)
+    (delivery,) = holder.next(queue, 1)
+    other.subscribe(queue, 1)
+    holder.hold(delivery, 3600)
+    holder.hold(delivery, 0.001)
+    holder.give_back([delivery])
+    other.wait_paused(queue)
+    eventually(lambda: broker.figures(queue).ready == 1, "it is given back")
+    figures = broker.figures(queue)
+    assert figures.held_for > 3000
+    assert not figures.paused
+    assert not [*holder.rest(), *other.rest()]
+    broker.resume(queue)
+    assert not broker.figures(queue).held_for
+    eventually(lambda: [*holder.rest(), *other.rest()], "it is delivered again")
+
+
 def test_many_queues_are_counted_at_once(broker: Broker, queue: str) -> None:
     names = [f"{queue}.{number}" for number in range(30)]
     for number, name in enumerate(names[:5]):

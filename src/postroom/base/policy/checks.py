@@ -146,7 +146,7 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
         return Judgement(Level.WARNING if events else Level.OK, CheckState.PAUSED)
     if broken := failing(seen):
         return broken
-    if events == 0 or _is_scaled_to_zero(seen, bounds):
+    if events == 0 or _is_held(seen) or _is_scaled_to_zero(seen, bounds):
         return _fine(seen, 0.0)
     if _deserted(seen):
         found = _unconsumed(seen)
@@ -179,7 +179,7 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
         return Judgement(Level.WARNING, CheckState.PAUSED)
     if _is_scaled_to_zero(seen, bounds):
         return failing(seen) or _fine(seen)
-    if _deserted(seen):
+    if _deserted(seen) and not _is_held(seen):
         return _unconsumed(seen)
     if any(report.problem for report in seen.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
@@ -266,6 +266,12 @@ def _stuck_after(reports: Sequence[WorkerReport], bounds: Bounds) -> float:
     limit extend that time."""
     intervals = [report.limited.interval for report in reports if report.limited]
     return max(bounds.stuck, 3 * (pooled(reports)[0] or 0.0), 3 * max(intervals, default=0.0))
+
+
+def _is_held(seen: Seen) -> bool:
+    """Returns whether the queue's consumers wait for the end of a ``Retry``'s hold. On RabbitMQ they have
+    unsubscribed meanwhile."""
+    return bool(seen.reports) and all(report.held_for for report in seen.reports)
 
 
 def _deserted(seen: Seen) -> bool:

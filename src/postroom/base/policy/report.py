@@ -150,6 +150,12 @@ class KeyBacklog(Struct, frozen=True):
         """How many are not due yet, although the broker counts them as ready."""
         return self.debounced + self.retrying
 
+    @property
+    def blocked(self) -> int:
+        """How many wait for another event's retry, or for the hold of one of the busiest keys."""
+        on_hold = sum(key.waiting for key in self.busiest if key.reason == KeyWait.HOLD)
+        return min(self.waiting, self.behind_retries + on_hold) if on_hold else self.behind_retries
+
 
 class HistoryProgress(Struct, frozen=True):
     """How much of the history a consumer has recorded since its start, and how much of that it has written."""
@@ -192,6 +198,7 @@ class WorkerReport(Struct, frozen=True):
     bottleneck: str = ""  # a ``Bottleneck``, possibly of a later release, while all its slots are in use
     keys: KeyBacklog | None = None  # None unless the broker keeps the queue's events in lines
     also: list[str] = []  # on the wire, further queues that it stands for; see ``brokers/merged_reports.py``
+    held_for: float = 0.0  # for how long a ``Retry`` still holds the whole queue
 
     @property
     def started(self) -> int:
@@ -279,8 +286,8 @@ def binding_limit(ready: int, reports: Sequence[WorkerReport]) -> Limited | None
 
 def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
     """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits.
-    Those behind a retry of their key do not count, because no consumer could start them."""
-    blocked = max((report.keys.behind_retries for report in reports if report.keys), default=0)
+    Those behind a retry or a hold of their key do not count, because no consumer could start them."""
+    blocked = max((report.keys.blocked for report in reports if report.keys), default=0)
     prefetched = sum(max(0, report.in_hand - report.slots) for report in reports)
     return max(0, ready - blocked) + put_off(reports) + prefetched
 

@@ -54,7 +54,7 @@ class Administration(ABC):
 
     @abstractmethod
     def set_paused(self, queue: str, paused: bool) -> None:
-        """Pauses or resumes a queue."""
+        """Pauses or resumes a queue. Resuming also ends a hold of the whole queue."""
 
     def pause(self, queue: str) -> None:
         """Stops the consumption of a queue on all machines within 2 seconds, until ``resume``."""

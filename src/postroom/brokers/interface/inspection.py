@@ -25,7 +25,7 @@ class Figures(Struct, frozen=True):
     """A snapshot of a queue's metrics. A field is None if the broker cannot measure it.
 
     ``oldest`` is the age of the oldest ready event, in seconds. ``rate`` is the number of events per second that have
-    recently left the queue."""
+    recently left the queue. ``held_for`` is the seconds for which a ``Retry`` still holds the whole queue."""
 
     ready: int
     in_hand: int | None
@@ -35,6 +35,7 @@ class Figures(Struct, frozen=True):
     oldest: float | None
     paused: bool
     rate: float | None = None
+    held_for: float = 0.0
 
 
 class Browsed(Struct, frozen=True):

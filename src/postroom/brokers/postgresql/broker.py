@@ -23,6 +23,7 @@ from .drain import taker
 from .lanes import lane_of, queue_of
 from .line_statements import ONE_ROW
 from .link import Link
+from .pauses import SET_PAUSED
 from .publish import Publisher
 from .replies import Replies
 from .results import results
@@ -156,7 +157,7 @@ class PostgreSQLBroker(TableBroker):
 
     def set_paused(self, queue: str, paused: bool) -> None:
         with self._use() as connection:
-            connection.execute(_PAUSE, (queue, paused))
+            connection.execute(SET_PAUSED, (queue, paused))
             connection.notify("")
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
@@ -247,11 +248,6 @@ class PostgreSQLBroker(TableBroker):
                 yield connection
         finally:
             link.close()
-
-
-_PAUSE: Final = """
-INSERT INTO postroom.queues (name, paused) VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET paused = $2
-"""
 
 
 def _delete(connection: Connection, lane: str | None, seq: int) -> int:

@@ -9,7 +9,10 @@ from .lanes import URGENT, beside
 from .late import late
 from .liveness import IS_REGISTERED
 from .namespace import lock_number
+from .pauses import is_open
 from .schema import NOW
+
+_IS_OPEN: Final = is_open("split_part($1, '#', 1)")
 
 
 @cache
@@ -62,7 +65,7 @@ WITH me AS MATERIALIZED (
         UNION ALL SELECT 0, 0, '1:1:', '{{}}' LIMIT 1
     ) newest
     WHERE EXISTS (SELECT FROM me)
-      AND ($5 OR NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused))
+      AND ($5 OR {_IS_OPEN})
       AND ($5 OR NOT EXISTS (SELECT FROM postroom.claims WHERE id = ANY (newest.held) AND holder IS NOT NULL))
 ), back AS MATERIALIZED (
     -- The oldest returned claim, split at the limit. If there is one, nothing else is taken.
@@ -132,7 +135,7 @@ WITH new AS MATERIALIZED (
     FROM (SELECT * FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) position
     WHERE (held = '{{}}' OR (SELECT true FROM postroom.claims WHERE id = ANY (held) LIMIT 1) IS NULL)
       AND EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
-      AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused)
+      AND {_IS_OPEN}
       AND (SELECT true FROM postroom.claims WHERE lane = $1 AND holder IS NULL ORDER BY place LIMIT 1) IS NULL
 ), claim AS (
     -- The new claim, if they all fit.

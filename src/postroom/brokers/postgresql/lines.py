@@ -94,7 +94,8 @@ class PostgreSQLLines(LineStore):
         self._is_reserved = is_urgent
         self._is_discarded = self._version is None or head == b""
         is_held_back = self._subscription.keys_held_back and self._subscription.is_exclusive
-        return Standing(self._now, self._version, head, frozenset(subscribers), paused or is_held_back, foreign)
+        is_closed = paused or self._subscription.paused or is_held_back  # Only the poll reads the queue's hold.
+        return Standing(self._now, self._version, head, frozenset(subscribers), is_closed, foreign)
 
     def _put_up_fence(self) -> None:
         schema = self._connection.server.schema

@@ -22,8 +22,6 @@ SELECT EXISTS (SELECT {IS_REGISTERED.format("$1")}), pg_current_snapshot()::text
 FROM postroom.sessions
 """  # noqa: S608
 
-PAUSED: Final = "SELECT name FROM postroom.queues WHERE paused"
-
 _PREVIOUS_POLL: Final = f"(SELECT $2::pg_snapshot AS seen, {2**63 - 1} AS seq) look"
 _POSITION: Final = """LATERAL (
     (SELECT seq, seen FROM postroom.positions WHERE lane = wanted.lane ORDER BY place DESC LIMIT 1)

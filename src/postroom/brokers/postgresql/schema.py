@@ -10,6 +10,7 @@ it has marked since. Here a claim writes one row for many events:
   then: numbers are drawn when a row is inserted, so a lower one may be committed later. ``held``: the claims
   whose holders keep other sessions out of the lane.
 - ``lines``: the order in which the events of a queue with keys may start (``lines.py``). It is derived from the rest.
+- ``held_queues``: until when a ``Retry`` has held a whole queue (``pauses.py``).
 - ``sessions``: the sessions that may hold events. A session that was removed can settle nothing.
 - ``epoch``: one row that shows whether the database has crashed or moved since these were written (``epoch.py``).
 
@@ -223,7 +224,10 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.lines (
         "CREATE INDEX IF NOT EXISTS lines_by_timer ON postroom.lines (queue, timer) WHERE timer IS NOT NULL",
         cancellations.FUNCTION,
     ),
-    4: (cancellations.FUNCTION,),
+    4: (
+        cancellations.FUNCTION,
+        'CREATE TABLE IF NOT EXISTS postroom.held_queues (queue text COLLATE "C" PRIMARY KEY, until float8 NOT NULL)',
+    ),
 }
 """The statements that upgrade each version to the next. They also run in a new schema. Prefer new tables to new
 columns, because ALTER TABLE waits for all transactions that use the table. Write ``IF NOT EXISTS``: if all tables are

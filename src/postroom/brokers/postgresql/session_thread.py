@@ -17,7 +17,7 @@ import psycopg
 
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
-from postroom.brokers.tables.claims import LEASE, Lost
+from postroom.brokers.tables.claims import LEASE, Lost, Pause
 from postroom.brokers.tables.commands import Command
 from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
@@ -33,6 +33,7 @@ from .lanes import LINES, QUESTION, SUBSCRIBERS, is_called, lanes, notification,
 from .lines import PostgreSQLLines
 from .link import Listening
 from .namespace import lock_number
+from .pauses import PAUSES
 from .round_trip import Result
 from .schema import ARRIVAL_INDEX, DECLARE
 from .sweep import Sweep
@@ -96,7 +97,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         self._is_leader = False
         self._fleet: int | None = None  # changes whenever a session comes or goes
         self._stale_ranks: set[str] = set()  # the queues whose subscribers the next poll counts again
-        self._paused: set[str] = set()  # the paused queues at the last poll
+        self._paused: set[str] = set()  # the paused and held queues at the last poll
         self._in_hand: dict[int, Claim] = {}
         self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
         self._busy_at = time.monotonic()  # when the session last held an event
@@ -315,7 +316,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         self._stale_ranks |= current.joined_or_left
         if any(subscription.postponed for subscription in self._subscriptions.active()):
             self._resume_at = min(self._resume_at, time.monotonic() + RESUME_INTERVAL)
-        if current.subscribed:
+        if current.subscribed or current.has_held_queue:
             self._poll_at = 0.0  # a new queue may be paused, or have lanes for keys
         if current.deliveries:
             self._post(self._session.arrived, current.deliveries)
@@ -446,7 +447,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         previous = self._snapshot
         with connection.round_trip() as trip:
             standing = trip.execute(poll.STANDING, (self._id, self._overdue, self._promoted_until))
-            paused = trip.execute(poll.PAUSED)
+            paused = trip.execute(PAUSES)
             arrived = trip.execute(poll.ARRIVED, (most_arrivals, previous)) if previous else None
             keyed = trip.execute(poll.KEYED, (new,)) if new else None
             changes = trip.execute(line_statements.CHANGES, self._seen(with_lines)) if with_lines else None
@@ -474,7 +475,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         for name in filter(None, ready):
             self._found_events(name)
         self._count_subscribers(connection)
-        self._follow_pauses(set(_column(paused)), now)
+        self._follow_pauses(paused.fetchall(), now)
         self._look_at_changed_lines(set(_column(changes)))
         for question in questions.fetchall():
             self._ask(*question)
@@ -524,20 +525,21 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._flood.count_subscribers(subscription.queue, subscribers)
         self._stale_ranks.clear()
 
-    def _follow_pauses(self, paused: set[str], now: float) -> None:
-        """Tells the loop which queues have been paused or resumed, and asks for a round in the queues with lines that
-        may deliver again."""
-        for queue in paused ^ self._paused:
+    def _follow_pauses(self, rows: list[Any], now: float) -> None:
+        """Tells the loop which queues have been paused, held or resumed, given the rows of ``PAUSES``. Asks for a
+        round in the queues with lines that may deliver again, and for a poll when a hold ends."""
+        paused = {queue: Pause() if until is None else Pause(until, seconds) for queue, until, seconds in rows}
+        for queue in paused.keys() | self._paused:
             self._subscriptions.activate(queue)
-        self._paused = paused
+        self._paused = set(paused)
+        for queue in paused.keys() & self._subscriptions.read_only.keys():
+            self._poll_at = min(self._poll_at, time.monotonic() + paused[queue].seconds)
         for subscription in self._subscriptions.active():
             if not subscription.prefetch:
                 continue
             was_open = not (subscription.paused or subscription.keys_held_back)
             subscription.keys_held_back = now < self._keys_from
-            if subscription.paused != (subscription.queue in paused):
-                subscription.paused = not subscription.paused
-                self._post(self._session.paused, subscription.queue, subscription.paused)
+            self._report_pause(subscription, paused.get(subscription.queue))
             if not was_open and subscription.queue in self.keyed:
                 self.keyed[subscription.queue].look()
 

@@ -19,6 +19,7 @@ from .by_id import with_id
 from .claims import late_events
 from .lanes import LINES, SUFFIXES, URGENT
 from .liveness import IS_DEAD
+from .pauses import is_open
 from .schema import NOW
 
 _FEW: Final = f"LIMIT {EXACT}"
@@ -187,6 +188,9 @@ SELECT name, 'consumers', (
 ), NULL FROM unnest($1::text[]) name
 UNION ALL
 SELECT name, 'paused', 1, NULL FROM postroom.queues WHERE paused AND name = ANY ($1)
+UNION ALL
+SELECT queue, 'held_for', ceil(until - {NOW})::bigint, NULL
+FROM postroom.held_queues WHERE queue = ANY ($1) AND until > {NOW}
 """  # noqa: S608
 
 _LANES: Final = f"(SELECT $1::text AS lane UNION ALL SELECT $1::text || '#' || suffix FROM {_SUFFIXES}) wanted"  # noqa: S608
@@ -240,7 +244,7 @@ SELECT name, number FROM unnest($1::text[]) name, LATERAL (
     SELECT rtrim(lane, '#{URGENT}') AS lane FROM positions
     WHERE EXISTS (SELECT FROM postroom.claims WHERE id = ANY (held) AND NOT {_FREE})
 )
-SELECT NOT EXISTS (SELECT FROM postroom.queues WHERE paused AND name = $1) AND (
+SELECT {is_open("$1")} AND (
     WITH positions AS (
         SELECT * FROM positions WHERE lane = ANY ($2) AND rtrim(lane, '#{URGENT}') NOT IN (SELECT lane FROM fenced)
     )

@@ -30,7 +30,7 @@ from postroom.brokers.tables.publish import NOTIFY_HORIZON
 from postroom.brokers.tables.subscriptions import Subscriptions
 from postroom.errors import BrokerError
 
-from . import arrays, claims, faults, line_statements
+from . import arrays, claims, faults, line_statements, pauses
 from .connection import IMPATIENT, Connection
 from .lanes import LINES, SUBSCRIBERS, URGENT, beside, event_number, lanes, queue_of
 from .round_trip import Result, RoundTrip
@@ -196,6 +196,7 @@ class Turn:
         """The queues whose subscriptions the commands have changed."""
         self.joined_or_left: set[str] = set()
         self.subscribed = False
+        self.has_held_queue = False
         self.deliveries: list[Delivery] = []
         self.more: set[str] = set()
         """Lanes that may have more events than this session can take."""
@@ -251,6 +252,15 @@ class Turn:
     def note(self, seqs: list[int], headers: Headers) -> Change:
         lanes = list({self._in_hand[seq].lane for seq in seqs})
         return self._change(claims.NOTE, (self._session, lanes, arrays.numbers(seqs), encoded(headers)))
+
+    def hold(self, queue: str, line: str, seconds: float) -> bool:
+        if line:
+            self._subscriptions.activate(queue)
+            self._keyed[queue].hold(line, seconds)
+        else:  # before anything is given back or claimed; the empty notification makes all sessions poll
+            self._back.insert(0, Change(pauses.HOLD, (queue, seconds), ""))
+            self.has_held_queue = True
+        return True
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> bool:
         values = caller, identity, expires, encoded(reply.headers), reply.body

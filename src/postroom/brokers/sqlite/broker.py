@@ -163,6 +163,8 @@ class SQLiteBroker(TableBroker):
         with self._writing() as connection:
             number = declare(connection, queue)
             connection.execute("UPDATE queues SET paused = ? WHERE id = ?", (int(paused), number))
+            if not paused:
+                connection.execute("DELETE FROM held_queues WHERE queue = ?", (number,))
             sockets = wake.subscribed(connection, number)
         wake.notify(self.path, sockets, wake.ANYTHING, len(sockets))
 

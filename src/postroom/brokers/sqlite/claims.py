@@ -9,6 +9,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.columns import valid
 
+from .pauses import IS_OPEN
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY
 
 PROMOTE_BATCH_SIZE = 500
@@ -40,7 +41,7 @@ FROM (SELECT seq, id, headers, published, returns, CAST(body AS BLOB) AS body FR
 
 
 _OLDEST = _select(f"""
-WHERE state = {READY} AND queue = (SELECT id FROM queues WHERE id = ? AND paused = 0) AND seq BETWEEN ? AND ?
+WHERE state = {READY} AND queue = (SELECT id FROM queues WHERE id = ? AND {IS_OPEN}) AND seq BETWEEN ? AND ?
 ORDER BY seq LIMIT ?""")  # noqa: S608
 _NUMBERS = f"WHERE seq IN (SELECT value FROM json_each(?1)) AND +queue = ?2 AND +state IN ({READY}, {BLOCKED})"  # noqa: S608
 _BY_NUMBER = _select(_NUMBERS)

@@ -25,10 +25,11 @@ from postroom.brokers.tables.columns import valid
 from . import wake
 from .claims import HEADERS, OTHERS, URGENT, claim_numbers, decode_rows, exact
 from .connection import Handle
+from .pauses import IS_OPEN
 from .schema import BLOCKED, IN_HAND, NEXT_URGENT, NONE, READY
 
 _STANDING: Final = f"""
-SELECT EXISTS (SELECT 1 FROM holds WHERE id = ?2), (SELECT paused FROM queues WHERE id = ?1),
+SELECT EXISTS (SELECT 1 FROM holds WHERE id = ?2), (SELECT NOT {IS_OPEN} FROM queues WHERE id = ?1),
        version, CASE WHEN version IS NOT ?3 THEN state END,
        (SELECT json_group_array(hold) FROM subscriptions WHERE queue = -?1),
        (SELECT json_group_array(hold) FROM subscriptions WHERE queue = ?1),

@@ -20,8 +20,9 @@ it must outlive a reboot; in a ready row it tells since when the event has been 
 Urgent events have numbers below 0, in every state, so they come first. ``NEXT_URGENT`` is the place behind them. All
 others get the highest number plus 1 from SQLite. So that this is above 0, the row 0 is always there. It is no event.
 
-A row of ``holds`` is a session. ``events.holder`` and ``subscriptions.hold`` have its ``id``. ``lines`` has
-the order in which the events of a queue with keys may start (``lines.py``).
+A row of ``holds`` is a session. ``events.holder`` and ``subscriptions.hold`` have its ``id``. ``lines`` has the order
+in which the events of a queue with keys may start (``lines.py``). ``held_queues`` says until when a ``Retry`` has
+held a whole queue (``pauses.py``).
 """
 
 import sqlite3
@@ -37,6 +38,9 @@ DELAYED: Final = 1
 IN_HAND: Final = 2
 BLOCKED: Final = 3
 NONE: Final = -1
+
+NOW: Final = "(julianday('now') - 2440587.5) * 86400.0"
+"""SQL for the current time, in seconds since the epoch."""
 
 NEXT_URGENT: Final = (
     "(SELECT coalesce((SELECT seq FROM events WHERE seq < 0 ORDER BY seq DESC LIMIT 1), -1 << 62) + 1)"
@@ -65,6 +69,7 @@ CREATE TABLE IF NOT EXISTS queues (
     paused INTEGER NOT NULL DEFAULT 0
 )""",
     "CREATE INDEX IF NOT EXISTS paused ON queues (id) WHERE paused = 1",
+    "CREATE TABLE IF NOT EXISTS held_queues (queue INTEGER PRIMARY KEY, until REAL NOT NULL)",
     """
 CREATE TABLE IF NOT EXISTS events (
     seq INTEGER PRIMARY KEY,

@@ -3,6 +3,7 @@ loop's commands, makes due events ready, and claims the next events. Between tur
 from a publisher, or the next due time. Every half second it polls for other processes' changes."""
 
 import asyncio
+import math
 import sqlite3
 import time
 from collections.abc import Iterable
@@ -19,6 +20,7 @@ from .connection import CommitUnknown, Handle
 from .faults import busy, explain, is_permanent
 from .lines import SQLiteLines
 from .liveness import Registered, Registration
+from .pauses import pauses
 from .schema import declare
 from .turn import (
     Subscription,
@@ -49,7 +51,8 @@ class SQLiteThread(SessionThread[Subscription]):
         self._registration = Registration(path, name)
         self._registered = False
         self._names: dict[int, str] = {}  # the queues of the subscriptions, by id
-        self._paused: set[int] = set()  # the paused queues at the last poll
+        self._paused: set[int] = set()  # the paused and held queues at the last poll
+        self._hold_ends = math.inf  # the monotonic time at which the first of those holds ends
         self._next_due: float | None = None
         self._renewed = self._mended = self._poll_at = 0.0
         self._version: tuple[int, int] | None = None
@@ -65,7 +68,7 @@ class SQLiteThread(SessionThread[Subscription]):
         now = time.monotonic()
         if now >= self._poll_at:
             self._poll(everyone=self._version is None)
-            self._poll_at = now + liveness.PROBE_INTERVAL
+            self._poll_at = min(now + liveness.PROBE_INTERVAL, self._hold_ends)
             self._subscriptions.rest(self._is_idle)
         if self._registered and self._has_work():
             self._turn()
@@ -199,6 +202,8 @@ class SQLiteThread(SessionThread[Subscription]):
             self._renewed = time.monotonic()
         if turn.subscribed:
             self._version, self._poll_at = None, 0.0  # a new queue may be paused
+        if turn.has_held_queue:  # A connection's own changes leave its data_version as it is.
+            self._hold_ends = self._poll_at = 0.0
         self._next_due = turn.next_due
         self._conclude(turn)
         self._carried_out(results)
@@ -220,7 +225,7 @@ class SQLiteThread(SessionThread[Subscription]):
         sample."""
         with self._handle.reading() as connection:
             ((changes,),) = connection.execute("PRAGMA data_version").fetchall()
-            if (self._handle.openings, changes) != self._version:
+            if (self._handle.openings, changes) != self._version or time.monotonic() >= self._hold_ends:
                 self._read_changes(connection)
                 self._version = (self._handle.openings, changes)
             dead = self._registration.dead(connection, everyone)
@@ -259,10 +264,11 @@ class SQLiteThread(SessionThread[Subscription]):
             self._next_due = next_due
         elif next_due != self._next_due:  # Otherwise a turn has found it, because a publisher has woken this session.
             self._next_due = next_due + LEADER_GRACE
-        paused = {queue for (queue,) in connection.execute("SELECT id FROM queues WHERE paused = 1").fetchall()}
-        for number in (paused ^ self._paused) & self._names.keys():
+        paused = pauses(connection)
+        for number in (paused.keys() | self._paused) & self._names.keys():
             self._subscriptions.activate(self._names[number])
-        self._paused = paused
+        self._paused = set(paused)
+        self._hold_ends = time.monotonic() + min((pause.seconds for pause in paused.values()), default=math.inf)
         for number, has_urgent, has_others in queues_with_ready(connection):
             subscription = self._subscriptions.get(self._names.get(number, ""))
             if subscription is not None and subscription.prefetch:
@@ -271,9 +277,7 @@ class SQLiteThread(SessionThread[Subscription]):
         for number in queues_with_blocked(connection) if self.keyed else ():
             self._subscriptions.activate(self._names.get(number, ""))
         for subscription in self._subscriptions.active():
-            if subscription.paused != (subscription.id in paused):
-                subscription.paused = not subscription.paused
-                self._post(self._session.paused, subscription.queue, subscription.paused)
+            self._report_pause(subscription, paused.get(subscription.id))
             if subscription.demand is not None and subscription.prefetch:
                 subscription.empty = False  # A round finds what has changed.
 

@@ -8,19 +8,18 @@ from typing import Final
 from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import EXACT, Statements
 
-from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY
+from .pauses import IS_OPEN
+from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, NOW, READY
 
-_NOW: Final = "(julianday('now') - 2440587.5) * 86400.0"
-"""SQL for the current time, in seconds since the epoch."""
 _QUEUE: Final = "(SELECT id FROM queues WHERE name = ?1)"
 _MESSAGE: Final = "id, body, headers, published"
 _DEAD_SESSIONS: Final = "(SELECT id FROM holds WHERE NOT alive(lock))"
 _EVENTS_WITH_ID: Final = f"events INDEXED BY events_by_id WHERE id = ?2 AND queue = {_QUEUE}"
 _DEAD_WITH_ID: Final = f"dead INDEXED BY dead_by_id WHERE id = ?2 AND queue = {_QUEUE}"
 _FOUND: Final = f"""
-CASE WHEN state = {DELAYED} AND due > {_NOW} THEN 'delayed'
+CASE WHEN state = {DELAYED} AND due > {NOW} THEN 'delayed'
      WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
-due - {_NOW}, {_MESSAGE}"""
+due - {NOW}, {_MESSAGE}"""
 """The columns of ``Statements.find``."""
 
 
@@ -69,7 +68,7 @@ def _count_waiting(state: int) -> str:
 
 def _age_of_first(which: str, state: int = READY) -> str:
     """Returns SQL for the age of the first event in this state that matches the condition ``which``."""
-    return f"""{_NOW} - (
+    return f"""{NOW} - (
     SELECT coalesce(due, published) FROM events WHERE state = {state} AND queue = wanted.id AND {which}
     ORDER BY seq LIMIT 1)"""  # noqa: S608
 
@@ -86,33 +85,35 @@ held AS (
 SELECT name, 'ready', {_count_waiting(READY)}, {_age_of_first("seq > 0")} FROM wanted
 UNION ALL SELECT name, 'ready', 0, {_age_of_first("seq < 0")} FROM wanted
 UNION ALL SELECT name, 'ready', {_count_waiting(BLOCKED)}, {_age_of_first("seq > 0", BLOCKED)} FROM wanted
-UNION ALL SELECT name, 'ready', {_count(DELAYED, f"AND due <= {_NOW}")}, {_NOW} - (
-    SELECT min(due) FROM events WHERE state = {DELAYED} AND queue = wanted.id AND due <= {_NOW})
+UNION ALL SELECT name, 'ready', {_count(DELAYED, f"AND due <= {NOW}")}, {NOW} - (
+    SELECT min(due) FROM events WHERE state = {DELAYED} AND queue = wanted.id AND due <= {NOW})
 FROM wanted
-UNION ALL SELECT name, 'delayed', {_count(DELAYED, f"AND due > {_NOW}")}, NULL FROM wanted
-UNION ALL SELECT name, CASE WHEN free THEN 'ready' ELSE 'in_hand' END, number, CASE WHEN free THEN {_NOW} - since END
+UNION ALL SELECT name, 'delayed', {_count(DELAYED, f"AND due > {NOW}")}, NULL FROM wanted
+UNION ALL SELECT name, CASE WHEN free THEN 'ready' ELSE 'in_hand' END, number, CASE WHEN free THEN {NOW} - since END
 FROM wanted JOIN held ON queue = wanted.id
 UNION ALL SELECT name, 'dead', {_estimate("dead WHERE queue = wanted.id")}, NULL FROM wanted
 UNION ALL SELECT name, 'consumers', count(*), NULL
 FROM wanted JOIN subscriptions ON queue = wanted.id WHERE hold NOT IN {_DEAD_SESSIONS} GROUP BY name
 UNION ALL SELECT name, 'paused', paused, NULL FROM wanted
+UNION ALL SELECT name, 'held_for', until - {NOW} + 1, NULL
+FROM wanted JOIN held_queues ON queue = wanted.id WHERE until > {NOW}
 """,  # noqa: S608
     consumers=f"""
 SELECT name, count(*) FROM queues JOIN subscriptions ON queue = queues.id
 WHERE name IN (SELECT value FROM json_each(?1)) AND hold NOT IN {_DEAD_SESSIONS} GROUP BY name
 """,  # noqa: S608
-    delayed=f"SELECT count(*) FROM events WHERE state = {DELAYED} AND due > {_NOW}",  # noqa: S608
+    delayed=f"SELECT count(*) FROM events WHERE state = {DELAYED} AND due > {NOW}",  # noqa: S608
     waits=f"""
-SELECT EXISTS (SELECT 1 FROM queues WHERE name = ?1 AND name IN (SELECT value FROM json_each(?2)) AND paused = 0 AND (
+SELECT EXISTS (SELECT 1 FROM queues WHERE name = ?1 AND name IN (SELECT value FROM json_each(?2)) AND {IS_OPEN} AND (
     EXISTS (SELECT 1 FROM events WHERE state = {READY} AND queue = queues.id)
-    OR EXISTS (SELECT 1 FROM events WHERE state = {DELAYED} AND due <= {_NOW} AND queue = queues.id)))
+    OR EXISTS (SELECT 1 FROM events WHERE state = {DELAYED} AND due <= {NOW} AND queue = queues.id)))
 """,  # noqa: S608
     peek=f"""
 SELECT {_MESSAGE} FROM (
     {_first(READY, "0 AS later, seq AS place")}
     UNION ALL {_first(BLOCKED, "0, seq")}
     UNION ALL {_first(IN_HAND, "0, seq", f"AND holder IN {_DEAD_SESSIONS}")}
-    UNION ALL {_first(DELAYED, "1, due", f"AND due <= {_NOW}")}
+    UNION ALL {_first(DELAYED, "1, due", f"AND due <= {NOW}")}
 ) ORDER BY later, place, seq LIMIT ?2
 """,  # noqa: S608
     dead_letter=f"SELECT {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1",  # noqa: S608
@@ -136,8 +137,8 @@ SELECT * FROM ({_next(READY, "ready")} UNION ALL {_next(BLOCKED, "blocked")}
 """,  # noqa: S608
     last_delayed="SELECT max(seq) FROM events",
     next_delayed=f"""
-SELECT due, seq, due - {_NOW}, {_MESSAGE} FROM events
-WHERE state = {DELAYED} AND queue = {_QUEUE} AND (due, seq) > (coalesce(?2, {_NOW}), ?3) AND seq <= ?4
+SELECT due, seq, due - {NOW}, {_MESSAGE} FROM events
+WHERE state = {DELAYED} AND queue = {_QUEUE} AND (due, seq) > (coalesce(?2, {NOW}), ?3) AND seq <= ?4
 ORDER BY due, seq LIMIT ?5
 """,  # noqa: S608
     in_place=f"""
@@ -149,7 +150,7 @@ SELECT seq, {_MESSAGE} FROM events WHERE state = {READY} AND instr(headers, '{NO
 SELECT seq, {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4
 """,  # noqa: S608
     # These also match the id, because the number of a deleted event may have been reused.
-    make_due=f"UPDATE events SET due = {_NOW}, since = {_NOW} WHERE state = {DELAYED} AND seq = ? AND id = ?",  # noqa: S608
+    make_due=f"UPDATE events SET due = {NOW}, since = {NOW} WHERE state = {DELAYED} AND seq = ? AND id = ?",  # noqa: S608
     delete_delayed="DELETE FROM events WHERE seq = ? AND id = ?",
     delete_dead="DELETE FROM dead WHERE seq = ? AND id = ?",
 )

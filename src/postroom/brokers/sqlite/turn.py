@@ -20,7 +20,7 @@ from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.commands import Command
 from postroom.brokers.tables.subscriptions import Subscriptions
 
-from . import replies, wake
+from . import pauses, replies, wake
 from .claims import OTHERS, URGENT, Places, claim, decode_rows, promote
 from .liveness import Registration
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY, RETURNED_STATE, declare
@@ -97,6 +97,7 @@ class Turn:
         self._replies: list[tuple[str, str, float, Reply]] = []
         self._returned: set[int] = set()  # queues that may have ready events again
         self.subscribed = False
+        self.has_held_queue = False
         self.subscriptions = {
             subscription.queue: copy.copy(subscription)
             for subscription in subscriptions.active()
@@ -187,6 +188,16 @@ class Turn:
     def note(self, seqs: list[int], headers: Headers) -> bool:
         statement = f"UPDATE events SET headers = ? WHERE seq IN (SELECT value FROM json_each(?)) AND {_MINE}"  # noqa: S608
         return self._connection.execute(statement, (encoded(headers), str(seqs), self._session)).rowcount > 0
+
+    def hold(self, queue: str, line: str, seconds: float) -> bool:
+        number = self._copy(queue).id
+        if line:
+            self.reports.append((queue, methodcaller("hold", line, seconds)))
+        else:
+            pauses.hold(self._connection, number, seconds)
+            self.has_held_queue = True
+            self.to_wake.append((wake.subscribed(self._connection, number), wake.ANYTHING))
+        return True
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> bool:
         self._replies.append((caller, identity, expires, reply))

@@ -55,7 +55,7 @@ class Statements(Struct, frozen=True, kw_only=True):
     delayed: str
     """() How many events of all queues are not due yet."""
     waits: str
-    """(queue, lanes) Whether an event is ready, or due, in these lanes of a queue that is not paused."""
+    """(queue, lanes) Whether an event is ready, or due, in these lanes of a queue that is not paused or held."""
     peek: str
     """(queue, limit) The messages of the first ready events, followed by those of delayed events that are due."""
     dead_letter: str
@@ -178,7 +178,7 @@ class TableBroker(Broker):
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns the queues' metrics from one snapshot. A missing queue counts as empty. Events that a dead consumer
         still holds count as ready, because the next consumer gets them."""
-        counted = "ready", "in_hand", "delayed", "dead", "consumers", "paused"
+        counted = "ready", "in_hand", "delayed", "dead", "consumers", "paused", "held_for"
         found: dict[str, dict[str, Any]] = {queue: dict.fromkeys(counted, 0) | {"oldest": None} for queue in queues}
         for queue, field, number, age in self._rows(self.statements.figures, list(queues)):
             fields = found[queue]
@@ -196,7 +196,7 @@ class TableBroker(Broker):
         return dict(self._rows(self.statements.consumers, queues))
 
     def waits(self, queue: str, lanes: list[str]) -> bool:
-        """Returns whether an event is ready or due in these lanes, and the queue is not paused."""
+        """Returns whether an event is ready or due in these lanes, and the queue is not paused or held."""
         return bool(self._rows(self.statements.waits, queue, lanes)[0][0])
 
     def peek(self, queue: str, limit: int) -> list[Message]:

@@ -1,5 +1,6 @@
 """The length of a session's lease, and the number of events that it claims at once."""
 
+import math
 from typing import Final
 
 from msgspec import Struct
@@ -26,12 +27,23 @@ class Lost(BrokerError):
         )
 
 
+class Pause(Struct, frozen=True):
+    """A queue delivers nothing ``until`` this time of the broker, which is in ``seconds``. Both are finite for a
+    hold, and infinite for ``Broker.pause``."""
+
+    until: float = math.inf
+    seconds: float = math.inf
+
+
 class TableSubscription(Struct, eq=False):
     """The state of one subscription in a session's thread. With a ``prefetch`` of 0 it claims nothing more."""
 
     queue: str
     prefetch: int = 0
     paused: bool = False
+    """Whether the queue is paused or held, as last reported to the listener."""
+    paused_until: float = 0.0
+    """The ``Pause.until`` of that report."""
     held: int = 0
     held_urgent: int = 0
     """How many of the held events are urgent."""

@@ -44,6 +44,9 @@ class Turn(Protocol):
     def note(self, tags: list[int], headers: Headers) -> object:
         """Changes the headers of events that the session keeps holding."""
 
+    def hold(self, queue: str, line: str, seconds: float) -> object:
+        """Closes one of the queue's lines for ``seconds``, or the whole queue if ``line`` is empty."""
+
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> object:
         """Stores a reply for the caller of a request until ``expires``, in seconds since the epoch."""
 

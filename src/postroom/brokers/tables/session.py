@@ -1,6 +1,7 @@
 """The half of a session that runs on the loop. It tracks held events, and sends commands to the session's thread."""
 
 import asyncio
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
@@ -15,6 +16,7 @@ from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, KeyDemand, Listener, Session
 
 from .broker import TableBroker
+from .claims import Pause
 from .commands import Command, CommandQueue, Turn
 
 CLOSE_TIMEOUT = 5.0
@@ -39,6 +41,8 @@ class TableSession(Session):
     """A ``Session`` on database tables. It runs queries about the queue on ``broker``, which it closes in the end.
     ``new_thread`` creates its thread, without starting it."""
 
+    stores_holds = True
+
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
@@ -54,6 +58,7 @@ class TableSession(Session):
         self._counts: defaultdict[str, int] = defaultdict(int)
         self._prefetch: dict[str, int] = {}
         self._options: dict[str, tuple[KeyDemand | None, int]] = {}  # each subscription's keys and beyond
+        self._unstored_holds: list[tuple[str, str]] = []  # by queue and line
         self._generation = 0  # incremented whenever the held deliveries are lost
         self._exclusive_until = 0.0
         self._closed = False
@@ -125,6 +130,18 @@ class TableSession(Session):
         tags = self._let_go(deliveries)
         if tags:
             self._thread.commands.put(Command(lambda turn: turn.give_back(tags), self._generation), urgent=True)
+
+    def hold(self, delivery: Delivery, seconds: float) -> None:
+        queue = delivery.queue
+        line = self._held_line(delivery)
+        self._unstored_holds.append((queue, line))
+        stored: asyncio.Future[bool | Refused] = self._loop.create_future()
+        stored.add_done_callback(lambda _: self._unstored_holds.remove((queue, line)))
+        self._thread.commands.put(Command(lambda turn: turn.hold(queue, line, seconds), answer=stored), urgent=True)
+
+    def _held_line(self, delivery: Delivery) -> str:
+        keys, _ = self._options.get(delivery.queue, (None, 0))
+        return "" if keys is None else keys.rules.held_line(delivery.message.headers)
 
     @property
     def exclusive_until(self) -> float:
@@ -213,18 +230,26 @@ class TableSession(Session):
     # Callbacks of the session's thread. They run on the loop.
 
     def arrived(self, deliveries: list[Delivery]) -> None:
-        """Delivers newly claimed events. Gives back those whose queue was unsubscribed meanwhile."""
+        """Delivers newly claimed events. Gives back those whose queue was unsubscribed, or whose key was held,
+        meanwhile."""
         if self._closed:
             return
         self._hold(deliveries)
-        unwanted = [delivery for delivery in deliveries if delivery.queue not in self._prefetch]
+        unwanted = [delivery for delivery in deliveries if not self._is_wanted(delivery)]
         if unwanted:
             for delivery in unwanted:
                 delivery.is_unstarted = True
             self.give_back(unwanted)
-            deliveries = [delivery for delivery in deliveries if delivery.queue in self._prefetch]
+            deliveries = [delivery for delivery in deliveries if self._is_wanted(delivery)]
         if deliveries:
             self._listener.delivered(deliveries)
+
+    def _is_wanted(self, delivery: Delivery) -> bool:
+        queue = delivery.queue
+        holds = self._unstored_holds
+        if holds and ((queue, "") in holds or (queue, self._held_line(delivery)) in holds):
+            return False
+        return queue in self._prefetch
 
     def tell(self, call: Callable[[Listener], object]) -> None:
         """Calls ``call`` with the listener, unless the session is closed."""
@@ -246,10 +271,12 @@ class TableSession(Session):
         self._counts.clear()
         self.tell(lambda listener: listener.lost(why))
 
-    def paused(self, queue: str, paused: bool) -> None:
+    def paused(self, queue: str, pause: Pause | None) -> None:
         if self._closed or queue not in self._prefetch:
             return
-        if paused:
+        if pause is None:
+            self._listener.resumed(queue)
+        elif pause.seconds == math.inf:
             self._listener.paused(queue)
         else:
-            self._listener.resumed(queue)
+            self._listener.held(queue, pause.seconds)

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Generic
 from postroom.brokers.lines.subscription import KeyedSubscription, LineStore
 from postroom.errors import BrokerError
 
-from .claims import TableSubscription
+from .claims import Pause, TableSubscription
 from .commands import Command, CommandQueue
 from .session import TableSession
 from .subscriptions import S, Subscriptions
@@ -131,6 +131,15 @@ class SessionThread(ABC, Generic[S]):
             self.keyed[subscription.queue] = keyed
         elif (keyed.prefetch, keyed.demand) != (subscription.prefetch, subscription.demand):
             keyed.change(subscription.prefetch, subscription.demand)
+
+    def _report_pause(self, subscription: TableSubscription, pause: Pause | None) -> None:
+        """Tells the loop if the queue's pause or hold has begun, changed or ended."""
+        reported = subscription.paused_until if subscription.paused else 0.0
+        until = 0.0 if pause is None else pause.until
+        if until != reported:
+            subscription.paused = pause is not None
+            subscription.paused_until = until
+            self._post(self._session.paused, subscription.queue, pause)
 
     def _next_round(self) -> float:
         """Returns the monotonic time at which the next round of ``keyed`` is due."""

@@ -23,6 +23,7 @@ from postroom.core.executor.protocol import Done, Failed, JobDeclaration, Work
 
 from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
+from .holds import Holds
 from .in_flight import InFlight, InFlightEvent, InFlightState
 from .missed_ticks import MissedTicks
 from .queue_state import QueueState
@@ -40,6 +41,7 @@ class Cycle:
         in_flight: InFlight,
         settlement: Settlement,
         missed_ticks: MissedTicks,
+        holds: Holds,
     ) -> None:
         self.arrivals: set[str] = set()  # the queues that have delivered since the watchdog's last check
         self.turns = 0  # grows whenever events arrive, or one gets its turn
@@ -48,6 +50,7 @@ class Cycle:
         self._in_flight = in_flight
         self._settlement = settlement
         self._missed_ticks = missed_ticks
+        self._holds = holds
         self._admitted: dict[str, QueueState] = {}  # the queues that admitted events in this iteration of the loop
 
     # 1. Receive
@@ -109,6 +112,8 @@ class Cycle:
             return
         if queue.after_outage and delivery.returns == 0:
             queue.after_outage = False
+        if self._holds.postpones(queue, event):
+            return
         if declared.schedule is not None and self._missed_ticks.drop_if_replaced(event, queue):
             return
         # In an executor such an event would count as a start, and delay the other jobs.
@@ -162,6 +167,7 @@ class Cycle:
         goes into the queue's prefetch, so the broker delivers about a second of further work, and the cycle begins
         again.
         """
+        self._holds.begin(queue, events, outcome)
         self._settlement.settle(events, outcome)
         queue.timing.add(outcome.seconds, len(outcome.places))
 

@@ -26,6 +26,7 @@ from .cycle import Cycle
 from .executors import Executors
 from .gates.gate import Gate
 from .gates.keyed import gate_for
+from .holds import Holds
 from .hook_calls import Hooks
 from .in_flight import Cancelled, InFlight, InFlightState
 from .log import Log
@@ -62,8 +63,9 @@ class Deliveries:
         self.in_flight = InFlight()
         self.session = broker.session(loop, self, name)
         self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
+        self.holds = Holds(self.session, self.settlement, executors, self._stop_taking, self.adapt)
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
-        self.cycle = Cycle(self.queues, self.active, self.in_flight, self.settlement, self.missed_ticks)
+        self.cycle = Cycle(self.queues, self.active, self.in_flight, self.settlement, self.missed_ticks, self.holds)
         self.yielded: dict[QueueState, None] = {}  # left to other consumers, until this one has a thread for them
         self.connected = True
         self._broker = broker
@@ -119,6 +121,7 @@ class Deliveries:
     def _stop_taking(self, queue: QueueState) -> None:
         self.active.add(queue)
         queue.paused = False  # the session reports neither a pause nor its end until the next subscription
+        self.holds.forget(queue)
         if queue.prefetch is not None:
             queue.prefetch = None
             self.session.unsubscribe(queue.name)
@@ -127,7 +130,7 @@ class Deliveries:
     def adapt(self, queue: QueueState) -> None:
         """Updates the queue's prefetch at the broker, and then offers surplus events to other consumers. Does nothing
         if the queue has no executors, or if the change is too small to be worth a request."""
-        if not queue.executors or queue in self.yielded:
+        if not queue.executors or queue in self.yielded or self.holds.keeps_queue(queue):
             return
         wanted, had = queue.wanted(), queue.prefetch
         gate = queue.gate
@@ -243,11 +246,19 @@ class Deliveries:
 
     def paused(self, queue: str) -> None:
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
+        self.holds.forget(self.queues[queue])
         self.queues[queue].paused = True
         self.settlement.give_back(self.queues[queue].withdraw())
 
+    def held(self, queue: str, seconds: float) -> None:
+        self.queues[queue].paused = True
+        self.holds.reported(self.queues[queue], seconds)
+
     def resumed(self, queue: str) -> None:
-        log.warning("%s is resumed", queue)
+        if self.holds.forget(self.queues[queue]):
+            log.info("%s is no longer held", queue)
+        else:
+            log.warning("%s is resumed", queue)
         self.queues[queue].paused = False
 
     def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:

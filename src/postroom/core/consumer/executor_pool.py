@@ -260,7 +260,10 @@ class ExecutorPool:
             case Done() | Failed():
                 self._finished(executor, message)
             case GaveBack(places):
-                for queue in self._settlement.given_back(executor.workload.take(places), executor.alone):
+                events = self._deliveries.holds.without_recalled(
+                    self._deliveries.queues, executor.workload.take(places)
+                )
+                for queue in self._settlement.given_back(events, executor.alone):
                     self._deliveries.share(queue)
                     queue.feed()
             case Stacks(stacks):

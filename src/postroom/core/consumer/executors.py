@@ -214,6 +214,15 @@ class Executors:
                 return True
         return how is not Cancelling.UNSTARTED
 
+    def recall_unstarted(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Recalls the queue's unstarted events that ``which`` selects, except suspects, and returns them."""
+        recalled = []
+        for executor in self.all:
+            if not executor.alone and (events := executor.workload.hold_back_all(queue, which)):
+                executor.send(Recall(queue))
+                recalled += events
+        return recalled
+
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether an executor holds the event and has not started it."""
         return any(executor.workload.has_not_started(event) for executor in self.all)

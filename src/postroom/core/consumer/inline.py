@@ -157,6 +157,7 @@ class InlineConsumer:
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
         for events, outcome, _ in outcomes:
+            self.deliveries.holds.begin(self.deliveries.queues[outcome.queue], events, outcome)
             self.settlement.settle(events, outcome)
 
     async def _finish(self) -> None:

@@ -63,6 +63,7 @@ class Status:
         self._disks: list[disks.Disk] = []
         self._memory = ExecutorMemory(executors)
         self._queues = deliveries.queues
+        self._holds = deliveries.holds
         self._executors = executors
         self._watchdog = watchdog
         self._log = deliveries.log
@@ -145,12 +146,13 @@ class Status:
         return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
 
     def _has_room(self, queue: QueueState) -> bool:
+        if self._holds.seconds_left(queue):  # Its events are not due, like delayed ones.
+            return True
         # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
         wanted = queue.prefetch
         if wanted is not None and (backlog := self._key_backlog(queue.name)) is not None:
-            return backlog.waiting <= backlog.delayed + backlog.behind_retries and self._in_hand(queue) <= max(
-                wanted // 2, queue.slots - 1
-            )
+            is_nothing_due = backlog.waiting <= backlog.delayed + backlog.blocked
+            return is_nothing_due and self._in_hand(queue) <= max(wanted // 2, queue.slots - 1)
         if wanted is None or self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
             return False
         return not queue.gate.has_postponed() and not self._is_stalled(queue)
@@ -208,6 +210,7 @@ class Status:
             commonest_name=self._commonest_name(queue, running),
             bottleneck=self._bottleneck(queue, len(by_queue.get(queue.name, ()))),
             keys=backlog,
+            held_for=self._holds.seconds_left(queue),
         )
         return queue.recovery.add_to(report)
 

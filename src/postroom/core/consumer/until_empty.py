@@ -168,6 +168,8 @@ class UntilEmpty:
                 raise figures
             if figures.ready and figures.paused:
                 problems.append(f"{name} is paused and has ready events; to go on: postroom resume {name}")
+            elif figures.ready and (figures.held_for or self._deliveries.holds.seconds_left(queues[name])):
+                return Unfinished(f"events of {name} wait until the hold of a Retry has ended", work=True)
             elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:
                 awaiting_retries = backlog.retrying + backlog.behind_retries
                 if figures.ready <= awaiting_retries:

@@ -173,10 +173,22 @@ class Workload:
         """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
         for place, held in self.events.items():
             if held is event and self.scoreboard.states[place] == SENT:
-                self._recalled.add(place)
-                self.scoreboard.recalled[place] = self.scoreboard.recalled[place] or True
+                self._forbid_start(place)
                 return self.scoreboard.states[place] == SENT
         return False
+
+    def hold_back_all(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Keeps the queue's unstarted events that ``which`` selects from starting here, and returns them."""
+        selected = []
+        for place, event in self.events.items():
+            if self.scoreboard.states[place] == SENT and event.delivery.queue == queue and which(event):
+                self._forbid_start(place)
+                selected.append(event)
+        return selected
+
+    def _forbid_start(self, place: int) -> None:
+        self._recalled.add(place)
+        self.scoreboard.recalled[place] = self.scoreboard.recalled[place] or True
 
     def busy(self) -> list[Busy]:
         now = time.monotonic()

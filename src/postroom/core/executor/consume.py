@@ -11,6 +11,7 @@ from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
 
+from .failure import asks_for_hold
 from .freeing import drop_tracebacks
 from .protocol import FINISHED, RUNNING, SENT, Item
 from .report import OutcomeReport
@@ -114,8 +115,8 @@ def end_part(
     report: OutcomeReport, part: list[Opened], error: BaseException | None, started: float, idle: bool
 ) -> list[list[Opened]]:
     """Reports the outcome of a batch, or of a part of one, and returns the parts that must run again. If several
-    events have failed together, these are the halves of those that the worker has not marked as done. ``idle`` means
-    that no other event waits."""
+    events have failed together, these are the halves of those that the worker has not marked as done. A ``Retry``
+    with ``hold`` applies to them all instead. ``idle`` means that no other event waits."""
     places = [item.place for item, _, _ in part]
     if error is None:
         report.scoreboard.mark_all(places, FINISHED)
@@ -123,8 +124,11 @@ def end_part(
         return []
     done = {place for place in places if report.scoreboard.states[place] == FINISHED}
     rest = [each for each in part if each[0].place not in done]
-    if len(part) == 1 and rest:
-        report.settle(part[0][0], error, None, started, idle)
+    if rest and (len(part) == 1 or asks_for_hold(error)):
+        if done:
+            report.done([place for place in places if place in done], time.monotonic() - started, True)
+        for item, _, _ in rest:
+            report.settle(item, error, None, started, idle)
         return []
     report.scoreboard.mark_all([item.place for item, _, _ in rest], SENT)
     if not rest:

@@ -71,10 +71,15 @@ def failure(
         overrides = rule.max_attempts, rule.backoff
         failed = Failed(kind, info, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
         failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
+        failed.hold = asks_for_hold(error) and after > 0
         return failed
     except BaseException as broken:  # noqa: BLE001 - see above
         info = ErrorInfo(type(error).__name__, f"(it cannot be shown: reading it raised {type(broken).__name__})")
         return Failed(FailureKind.FAILED, info, "", 0.0, seconds, queue=queue, places=[place])
+
+
+def asks_for_hold(error: BaseException) -> bool:
+    return isinstance(error, Retry) and bool(error.hold)
 
 
 def _reason_of(signal: BaseException) -> ErrorInfo:

@@ -299,12 +299,14 @@ class Done(Struct, tag=7, array_like=True):
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
-    the error because the worker was not on the main thread. ``memory`` is as in ``Done``."""
+    the error because the worker was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
+    key or queue waits for ``after`` seconds too."""
 
     queue: str
     places: list[int]
     needs_main_thread: bool = False
     memory: int = 0
+    hold: bool = False
 
 
 class Stop(Struct, tag=9, array_like=True):

@@ -33,6 +33,8 @@ def key_rows(parts: Sequence[ListedQueue], user: Any) -> list[dict[str, Any]]:
         for key in [] if backlog is None else backlog.busiest:
             name = safe(key.key) if may_see_payloads(user, part.queue) else None
             reason = "the end of the pause" if is_paused else _reason(key)
+            if part.held_for and not is_paused:
+                reason = f"the queue's hold, for {span(part.held_for)}"
             rows.append({"key": name, "waiting": key.waiting, "held": key.held, "reason": reason})
     return sorted(rows, key=lambda row: -row["waiting"])
 

@@ -6,7 +6,7 @@ from typing import Final
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import counted, span
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
@@ -58,6 +58,8 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "flow_parts": group.queues[1:],
         "by_consumer": failures_by_consumer(history, group.queues),
         "paused": state.figures and state.figures.paused,
+        "held_for": span(state.held_for) if state.held_for else "",
+        "can_end_hold": state.figures_or_empty.held_for > 0,
         "verdict": counted(len(problems), "problem") if problems else "No problems",
         **problem_list(problems, snapshot, request.user),
         "charts": charts(history, queue, period, activity, _backlog(group, history, period)),

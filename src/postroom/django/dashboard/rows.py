@@ -133,6 +133,8 @@ def _status(group: QueueGroup) -> tuple[str, str]:
         return "neutral", "not used yet"
     if any(each.paused for each in figures):
         return "warning", "paused"
+    if held_for := max(part.held_for for part in group.parts):
+        return "warning", f"held for {span(held_for)}"
     if any(each.ready and not each.consumers for each in figures):
         return "warning", "no consumers"
     if not any(each.consumers for each in figures):

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from postroom.base.formatting import counted, with_name
+from postroom.base.formatting import counted, span, with_name
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.base.policy.failures import always_failing
@@ -70,6 +70,8 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             return f"{how_long(running)}, in {where}", f"postroom running {queue}"
         case CheckState.STUCK | CheckState.LONG_RUNNING:
             return f"{waiting} waiting, and no progress for {seconds}{obstacle}", show_running
+    if held_for := max((report.held_for for report in seen.reports), default=0.0):
+        return f"{waiting} waiting, because a job's Retry holds the queue for another {span(held_for)}", ""
     clear = f", clear in about {seconds}" if judgement.seconds else ""
     return f"{waiting} waiting{clear}, {counted(seen.consumers, 'consumer')}{at_work}", ""
 

@@ -74,8 +74,15 @@ class ListedQueue(Struct):
         if self.figures is None:
             return None
         seconds = time_to_clear(self.figures.ready, self.reports)
-        awaits_retries = seconds == 0 and any(report.keys and report.keys.behind_retries for report in self.reports)
-        return None if awaits_retries else seconds
+        awaits_retries = seconds == 0 and any(report.keys and report.keys.blocked for report in self.reports)
+        if awaits_retries or seconds is None:
+            return None
+        return seconds + self.held_for if seconds else 0.0
+
+    @property
+    def held_for(self) -> float:
+        """Seconds for which a ``Retry`` still holds the whole queue. On RabbitMQ only its consumers know that."""
+        return max([self.figures_or_empty.held_for, *(report.held_for for report in self.reports)])
 
     @property
     def running(self) -> Running | None:

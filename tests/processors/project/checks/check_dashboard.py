@@ -25,6 +25,7 @@ from postroom.core.consumer.metrics_records import (
     Outcomes,
 )
 from postroom.core.runtime.runtime import broker
+from postroom.django.dashboard.watch import watch
 from postroom.operate.events.dead import move
 from testbed.waiting import PATIENCE, eventually
 
@@ -236,6 +237,16 @@ def test_a_queue_is_paused_resumed_and_purged(root: Client, postroom: Any, caplo
     for done in ("paused orders", "resumed orders", "deleted 1 event of orders"):
         assert f"grace has {done}" in caplog.text
     assert root.get("/queues/queue/ordres/").status_code == 404
+
+
+def test_a_held_queue_says_why_it_waits_and_can_be_resumed(root, postroom):
+    broker().queue("orders").held_until = broker().clock() + 600
+    watch().forget("orders")
+    page = text(root, "/queues/queue/orders/")
+    assert "This queue is held for another" in page
+    assert 'name="resume"' in page
+    root.post("/queues/queue/orders/", {"resume": ""})
+    assert not broker().figures("orders").held_for
 
 
 def test_waiting_events_are_shown_and_delayed_ones_cancelled(root: Client, staff: Client, postroom: Any) -> None:
