@@ -11,6 +11,7 @@ from postroom.base.wire import headers as h
 from .claims import EXCLUSIVE_PLACE, late_events
 from .lanes import LINES
 from .liveness import IS_REGISTERED
+from .pauses import is_open
 from .schema import NOW
 
 RESERVATION: Final = 0.25
@@ -221,7 +222,7 @@ WITH position AS MATERIALIZED (
     WHERE EXISTS (SELECT FROM postroom.claims
                   WHERE id = ANY (newest.held) AND holder IS NOT NULL AND (newest.seq = 0 OR place < 0))
       AND EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
-      AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = {_QUEUE_OF_LANE} AND paused)
+      AND {is_open(_QUEUE_OF_LANE)}
 ), holding AS MATERIALIZED (
     -- The fences, and all claims that sessions hold in this lane.
     SELECT its.id, its.place, seqs FROM position, postroom.claims its
