@@ -128,6 +128,7 @@ def test_a_short_delay_wakes_no_herd(site, calls, fleet):
     queue, consumers = fleet
     site.broker().publish(queue, [message()], 0, 30)  # A lane's first claim cannot tell that nothing is left.
     eventually(lambda: any(map(finish, consumers)))
+    eventually(lambda: site.broker().figures(queue).in_hand == 0)  # The acknowledgement takes a turn too.
     settle(site.broker())
     for counts in calls.values():
         counts.clear()

@@ -56,7 +56,7 @@ def expected() -> dict[str, list[float]]:
         "a step's result": [],
         "parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
         "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),
-        "a wait with an unknown": of("extensions.jobs.arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
+        "a wait with an unknown": of("extensions.calls.arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
         "concurrent jobs": [*of("base.policy.concurrency", "CEILING"), THREADS.urgent, TASKS.urgent],
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),

@@ -25,16 +25,16 @@ from postroom.extend import (
     register,
 )
 
+from .calls.arguments import FlowArguments, NamedArguments, SingleArgument, payload_type
+from .calls.definition import JobDefinition
+from .calls.function import DeclaredFunction
 from .flows import signals, step_worker
 from .flows.calling import call_in_thread
 from .flows.definition import Definition
 from .flows.messages import Call, Cancellation, Notification, Signal
 from .flows.run import AsyncRun, Run
 from .flows.worker import run_async_flow, run_flow
-from .jobs.arguments import FlowArguments, NamedArguments, SingleArgument, payload_type
-from .jobs.definition import JobDefinition
 from .jobs.enqueuer import EnqueueOptions, Enqueuer, add_methods
-from .jobs.function import DeclaredFunction
 from .jobs.observer import Observed
 from .results.results import DEFAULT_RETENTION
 

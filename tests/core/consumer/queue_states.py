@@ -7,7 +7,7 @@ from postroom.base.policy.failures import Origin
 from postroom.core.consumer.active_queues import ActiveQueues
 from postroom.core.consumer.gates.keyed import gate_for
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recovery.isolation import Isolation
+from postroom.core.consumer.recoveries.isolation import Isolation
 
 
 def queue_state(declaration, active=None):

@@ -24,7 +24,7 @@ from postroom.core.publish.messages import NO_OPTIONS, message_of
 from postroom.core.queues.registry import find_assignment
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, WrongPayload
-from postroom.extensions.jobs.definition import definition_of
+from postroom.extensions.calls.definition import definition_of
 
 OLD, NEW = (Fernet.generate_key().decode() for _ in range(2))
 VARIABLE = "POSTROOM_ENCRYPTION_KEYS"

@@ -6,7 +6,7 @@
 4. **Settle.** The executor reports the outcome, and the event is acknowledged, retried or buried.
 
 Two objects of each queue can take an event out of this cycle. Its *gate* holds the event back for an order or a limit
-(see ``gates``), and its *recovery* takes one that may have been running in a process that died (see ``recovery``).
+(see ``gates``), and its *recovery* takes one that may have been running in a process that died (see ``recoveries``).
 For a plain job on its first delivery, neither does anything.
 
 Everything runs on the consumer's event loop, and no method here waits.
@@ -27,7 +27,7 @@ from .holds import Holds
 from .in_flight import InFlight, InFlightEvent, InFlightState
 from .missed_ticks import MissedTicks
 from .queue_state import QueueState
-from .recovery.recovery import NotSent
+from .recovery import NotSent
 from .settlement import Settlement
 
 

@@ -32,7 +32,7 @@ from .in_flight import Cancelled, InFlight, InFlightState
 from .log import Log
 from .missed_ticks import MissedTicks
 from .queue_state import QueueState
-from .recovery.recoveries import Recoveries
+from .recoveries.choice import Recoveries
 from .settlement import Settlement, current_moment
 
 log = logging.getLogger("postroom")

@@ -15,7 +15,7 @@ from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
 from .gates.gate import Gate
 from .in_flight import InFlightEvent
-from .recovery.recovery import Recovery
+from .recovery import Recovery
 from .suspects import Suspects
 from .timing import Timing
 from .waiting_events import WaitingEvents

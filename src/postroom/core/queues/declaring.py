@@ -16,6 +16,7 @@ from postroom.errors import DeclarationError
 _DECLARE: Final = (
     "postroom.core.queues.",
     "postroom.extensions.flow",
+    "postroom.extensions.calls.",
     "postroom.extensions.jobs.",
     "postroom.extensions.schedules",
 )

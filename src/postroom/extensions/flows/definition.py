@@ -9,8 +9,8 @@ from msgspec import Struct
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.errors import DeclarationError
 from postroom.extend import Queue
-from postroom.extensions.jobs.arguments import FlowArguments
-from postroom.extensions.jobs.definition import JobDefinition
+from postroom.extensions.calls.arguments import FlowArguments
+from postroom.extensions.calls.definition import JobDefinition
 
 MAX_NAME_LENGTH: Final = 200
 

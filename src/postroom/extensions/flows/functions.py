@@ -24,7 +24,7 @@ from postroom.base.wire.reply import encoded
 from postroom.base.wire.values import ANY, UncheckedType, ValueType, is_vague, restored, shape_of
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
-from postroom.extensions.jobs.arguments import SHAPES, fields_in
+from postroom.extensions.calls.arguments import SHAPES, fields_in
 
 LAMBDA: Final = "<lambda>"
 _MISSING: Final = object()

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from postroom.extend import assignments, find_assignment
-from postroom.extensions.jobs.definition import definition_of
+from postroom.extensions.calls.definition import definition_of
 
 from .fingerprint import Details, Source
 from .functions import exists, location_of

@@ -21,7 +21,7 @@ from postroom.base.wire.steps import StepFailure, StepReport
 from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, DeclarationError
 from postroom.extend import Attempt, Route, broker, current, current_attempt
-from postroom.extensions.jobs.arguments import Arguments
+from postroom.extensions.calls.arguments import Arguments
 from postroom.extensions.results.states import StepState
 
 from . import lost_result

@@ -32,7 +32,7 @@ from postroom.extend import (
     new_message,
     send_messages,
 )
-from postroom.extensions.jobs.definition import JobDefinition, definition_of
+from postroom.extensions.calls.definition import JobDefinition, definition_of
 from postroom.extensions.results.retrying import retry_while_unavailable
 
 from .definition import Definition, StepOptions

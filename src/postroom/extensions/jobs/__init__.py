@@ -1,1 +1,1 @@
-"""Jobs: the decorator, a job's definition, and the methods that it gives the function. Flows are built on them."""
+"""Jobs: the decorator, and the methods that it gives the function. A job's definition is in ``calls``."""

@@ -16,11 +16,11 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, refuse_declaration, register, running
+from postroom.extensions.calls.arguments import Arguments, payload_type
+from postroom.extensions.calls.definition import JobDefinition
+from postroom.extensions.calls.function import DeclaredFunction
 
-from .arguments import Arguments, payload_type
-from .definition import JobDefinition
 from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names
-from .function import DeclaredFunction
 from .observer import Observed
 from .shared_queue import add_job, assignment_on_shared
 

@@ -12,8 +12,8 @@ from postroom.base.text.guesses import METHODS, no_method, option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import PublishOptions, asend, in_callers_transaction, refuse_async, send
+from postroom.extensions.calls.definition import JobDefinition
 
-from .definition import JobDefinition
 from .observer import Observer
 
 P = ParamSpec("P")

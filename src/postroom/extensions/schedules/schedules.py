@@ -23,7 +23,7 @@ from postroom.extend import (
     queue_json_publish,
     refuse_async,
 )
-from postroom.extensions.jobs.definition import definition_of
+from postroom.extensions.calls.definition import definition_of
 
 from .extension import RunTimeSchedules, run_now
 from .store import ScheduleStore, StoredSchedule

@@ -22,11 +22,10 @@ from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.in_flight import InFlightEvent, InFlightState
 from postroom.core.consumer.orphans import OrphanReporter, Orphans
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recovery import NotSent, Recovery
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.consumer.task_rates import TaskRates
 from postroom.core.executor.protocol import Failed, Work
-
-from .recovery import NotSent, Recovery
 
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 _NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.UNDECODABLE)

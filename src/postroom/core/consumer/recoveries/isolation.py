@@ -7,9 +7,8 @@ from postroom.base.policy.blame import WITH_CONSUMER
 from postroom.base.wire import headers as h
 from postroom.core.consumer.in_flight import InFlight, InFlightEvent
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recovery import Recovery
 from postroom.core.consumer.settlement import Settlement
-
-from .recovery import Recovery
 
 SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
 

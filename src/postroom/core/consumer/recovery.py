@@ -6,9 +6,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
 from postroom.base.policy.report import WorkerReport
-from postroom.core.consumer.executor_process import ExecutorProcess
-from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed, Work
+
+from .executor_process import ExecutorProcess
+from .in_flight import InFlightEvent
 
 NotSent = Callable[[ExecutorProcess, Work], None]
 """Takes back the events that were assigned to an executor, but must not start."""

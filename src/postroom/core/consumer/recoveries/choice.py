@@ -7,12 +7,12 @@ from postroom.brokers.session import Session
 from postroom.core.consumer.in_flight import InFlight, InFlightEvent
 from postroom.core.consumer.orphans import OrphanReporter, Orphans
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recovery import Recovery
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.consumer.task_rates import TaskRates
 
 from .at_most_once import AtMostOnce, SharedParts
 from .isolation import Isolation
-from .recovery import Recovery
 
 
 class Recoveries:

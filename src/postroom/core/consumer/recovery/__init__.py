@@ -1,5 +1,0 @@
-"""A queue's *recovery* decides what becomes of an event whose executor or consumer may have died while it ran.
-
-``recovery.Recovery`` is the interface. ``isolation`` runs the event again, alone if it is a suspect. ``at_most_once``
-records each start, and leaves the decision to the worker, as Celery needs. ``recoveries`` chooses one.
-"""

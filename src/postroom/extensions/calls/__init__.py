@@ -1,0 +1,1 @@
+"""What jobs and flows share: their definition, through which a call becomes a message, and a message a call."""
