@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import msgpack
 
-from postroom.base.policy.key_rules import QUEUE, TENANT, KeyRules, LinePath
+from postroom.base.policy.key_rules import ORDER, QUEUE, TENANT, UNIQUE, KeyRules, LinePath
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
@@ -60,6 +60,7 @@ class Lines:
         self._events = EventLookup(source)
         self._unique = UniqueKeys(self._tree, self._events)
         self._checks_existence = False
+        self._knows_starts = False
 
     @property
     def is_new(self) -> bool:
@@ -102,6 +103,8 @@ class Lines:
         if inherited := self.head.inherited:
             self.head.inherited = inherited - {arrival.number for arrival in arrivals}
             arrivals = [arrival for arrival in arrivals if arrival.number not in inherited]
+        if self.rules.unique:  # a broker may list urgent events before earlier ones of their key
+            arrivals = sorted(arrivals, key=attrgetter("ready_at", "published"))
         paths = [self.rules.path_of(arrival.headers) for arrival in arrivals]
         names = {name for path in set(paths) for name in path}
         self._tree.rows.load(names)
@@ -130,7 +133,8 @@ class Lines:
             self._tree.add(path, h.priority(headers), arrival.number)
         else:
             is_kept = self._unique.file(arrival, path, uniqueness)
-        if is_kept and (due := self._due_time(headers)) > self.now:
+        due = self._due_time(headers)
+        if is_kept and due > max(self.now, self._tree.line(leaf(path)).deferred_until):
             self._tree.await_retry(leaf(path), arrival.number, due)
         self._tree.offer(leaf(path))
 
@@ -353,7 +357,7 @@ class Lines:
         if priority is not None:
             self._tree.fifos(name).put_back(priority, number)
             self._tree.count(held.path, 1)
-            if delay > 0 and name:
+            if delay > 0 and name[:1] in (ORDER, UNIQUE):  # a deploy may have removed its key
                 self._tree.await_retry(name, number, self.now + delay)
         self._tree.offer_path(held.path)
 
@@ -385,6 +389,9 @@ class Lines:
         name another key."""
         rules = earlier.head.rules
         intervals = {kind: interval for kind, (_, interval) in rules.limits().items()}
+        level = self.rules.throttled_level
+        if level is not None and intervals[level]:
+            self._knows_starts = rules.fields_of(level) == self.rules.fields_of(level)
         names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS)]
         earlier._tree.rows.load(names)
         for name in (QUEUE, *names):
@@ -413,7 +420,7 @@ class Lines:
             self.head.inherited.add(claim.number)
             for name in (QUEUE, *path):
                 line = self._tree.line(name)
-                if self._interval_of(name) and not line.next_start:  # nothing says when it has started
+                if self._interval_of(name) and not self._knows_starts:  # it may have started just now
                     line.next_start = self.now + self._interval_of(name)
 
     def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: Kept | None) -> None:

@@ -173,7 +173,7 @@ class KeyedSubscription:
     # What the session reports, once the broker has stored it
 
     def change(self, prefetch: int, demand: KeyDemand) -> None:
-        if demand.rules != self.demand.rules:
+        if demand.rules != self.demand.rules or (prefetch and not self.prefetch):
             self._lines = None
         self.prefetch, self.demand = prefetch, demand
         self.look()
@@ -284,7 +284,8 @@ class KeyedSubscription:
             return None
         lines = cached if standing.version == self._version else None
         if lines is None and (head := decode_head(standing.head)) is not None:
-            lines = Lines(self.store, rules, head, self.store.retry_check)
+            # A session that only releases events must reopen lines by the limits of those that take them.
+            lines = Lines(self.store, rules if self.prefetch else head.rules, head, self.store.retry_check)
         outdated = None
         if lines is not None:
             # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.

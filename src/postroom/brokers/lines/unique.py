@@ -44,7 +44,8 @@ class UniqueKeys:
         self._events.add(arrival)
         event = kept_for(arrival, uniqueness, arrival.ready_at)
         rival = self._rival_of(event, path)
-        if rival is not None and line.retrying != rival.number:
+        awaits_retry = line.deferral is Deferral.RETRY
+        if rival is not None and not awaits_retry and not self._events.has_expired(rival.number, self._tree.now):
             event.since = rival.since
         is_kept = rival is None or self._prevails(event, rival)
         if rival is None:
