@@ -1,7 +1,6 @@
-"""Random rules and histories, against a model that knows nothing of lines."""
+"""Random rules and histories with long lines leave no rows behind. ``test_lines_model.py`` checks which events
+start."""
 
-import math
-from collections import Counter
 from itertools import count
 from random import Random
 
@@ -10,7 +9,7 @@ import pytest
 from postroom.base.policy.key_rules import KeyRules, Throttle, Uniqueness
 from postroom.base.wire import headers as h
 from postroom.brokers.lines.events import Arrival, Claimed
-from postroom.brokers.lines.lines import START_TOLERANCE, Lines
+from postroom.brokers.lines.lines import Lines
 from postroom.brokers.lines.rows import HEAD, decode_head
 
 
@@ -34,7 +33,7 @@ class World:
         self.rules = draw_rules(self.chance)
         self.now, self.rows, self.cached = 1000.0, {}, None
         self.events, self.holders, self.duplicates, self.unfiled = {}, {}, set(), []
-        self.published, self.not_before, self.last_start, self.succeeded = {}, {}, {}, []
+        self.published, self.succeeded = {}, []
         self.numbers = count(1)
 
     def read(self, keys):
@@ -85,38 +84,10 @@ class World:
                 self.start(holder, event)
         return taken
 
-    def limit_key(self, number):
-        return self.published[number][h.LIMIT_KEY] if self.rules.throttle.by_key else ""
-
-    def obstacle(self, number):
-        """Returns why an event must not start now, or None."""
-        throttle, key = self.rules.throttle, self.events[number]["key"]
-        running = [other for other in self.holders if other not in self.duplicates]
-        has_own_limit = throttle is not None and throttle.unique
-        is_key_running = any(self.published[other]["key"] == key for other in running)
-        if (self.rules.ordered or self.rules.unique) and not has_own_limit and is_key_running:
-            return "key"
-        if self.rules.ordered and any(
-            other < number and headers["key"] == key for other, headers in self.events.items()
-        ):
-            return "order"
-        if self.not_before.get(key, 0) > self.now:
-            return "retry"
-        if throttle is None:
-            return None
-        if 0 < throttle.at_once <= Counter(map(self.limit_key, running))[self.limit_key(number)]:
-            return "limit"
-        next_start = self.last_start.get(self.limit_key(number), -math.inf) + throttle.interval - START_TOLERANCE
-        return "rate" if throttle.interval and self.now < next_start - 1e-9 else None
-
     def start(self, holder, event):
         assert event.number not in self.holders
         if event.is_duplicate:
             self.duplicates.add(event.number)
-        else:
-            assert self.obstacle(event.number) is None
-            if self.rules.throttle:
-                self.last_start[self.limit_key(event.number)] = self.now
         self.holders[event.number] = holder
 
     def finish(self, number):
@@ -130,8 +101,6 @@ class World:
         holder, headers = self.holders.pop(number), self.events[number]
         is_retry = number not in self.duplicates and self.rules.retries_in_place(headers)
         delay = self.chance.choice((0, 3)) if is_retry else 0
-        if delay and self.rules.ordered:  # a unique key is free again if its retry is replaced
-            self.not_before[headers["key"]] = self.now + delay
         self.round(holder, 0, lambda lines: lines.put_back(holder, number, delay=delay))
 
     def lose(self, holder):
@@ -164,15 +133,12 @@ class World:
             self.now += self.chance.choice((0.25, 1, 4))
 
     def take_all_that_may_start(self, holder):
-        """No event waits beside a free slot."""
         while self.round(holder, 1000):
             pass
-        if not self.rules.unique:
-            assert all(self.obstacle(number) for number in self.events.keys() - self.holders.keys())
 
 
 @pytest.mark.parametrize("seeds", [0, *(pytest.param(seeds, marks=pytest.mark.slow) for seeds in (1, 2, 3))])
-def test_every_event_ends_within_its_rules_and_leaves_nothing_behind(seeds):
+def test_every_event_ends_and_leaves_nothing_behind(seeds):
     for seed in range(25 * seeds, 25 * seeds + 25):
         world, cancels = World(seed), seed % 2
         for _ in range(200):
@@ -195,12 +161,9 @@ def test_every_event_ends_within_its_rules_and_leaves_nothing_behind(seeds):
             0,
             {},
         ), seed
-        uniqueness = world.rules.unique.get("")
-        if uniqueness is None:
-            assert not world.duplicates, seed
-        elif uniqueness.keep == "latest" and not cancels:
-            latest = {headers["key"]: number for number, headers in world.published.items()}
-            assert set(latest.values()) <= set(world.succeeded), seed
+        if world.rules.ordered:  # also in lines that are long enough to have pages
+            keys = {number: headers["key"] for number, headers in world.published.items()}
+            assert sorted(world.succeeded, key=keys.get) == sorted(sorted(world.succeeded), key=keys.get), seed
 
 
 def test_new_events_postpone_a_debounced_key_only_up_to_the_maximum():
@@ -213,3 +176,11 @@ def test_new_events_postpone_a_debounced_key_only_up_to_the_maximum():
         starts += [(world.now - 1000, event.number) for event in world.round(1, 5) if not event.is_duplicate]
         world.now += 1
     assert starts == [(6, 7)]
+
+
+def test_the_first_event_is_kept_even_if_the_broker_lists_an_urgent_one_before_it():
+    world = World(0)
+    world.rules = KeyRules(unique={"": Uniqueness("first")})
+    world.events = {-5: {h.UNIQUE_KEY: "page", h.URGENT: True}, 1: {h.UNIQUE_KEY: "page"}}
+    world.unfiled = [Arrival(-5, world.events[-5], 2, world.now), Arrival(1, world.events[1], 1, world.now)]
+    assert [(event.number, event.is_duplicate) for event in world.round(1, 5)] == [(1, False), (-5, True)]

@@ -1,0 +1,226 @@
+"""A reference model of the keyed options: which jobs may start, and which are merged away. It knows nothing of lines.
+
+A *scope* is what a limit, a rate or a hold applies to: the queue, one tenant, or one ordering or unique key.
+"""
+
+import math
+from dataclasses import dataclass
+from itertools import count
+from operator import attrgetter
+
+QUEUE = ("queue", None)
+
+
+@dataclass(frozen=True)
+class Options:
+    """``key`` is "order" for order_by, and the ``keep`` for unique_by. ``counted`` is the kind of scope to which
+    ``limit`` and ``interval`` apply."""
+
+    key: str | None = None
+    is_fair: bool = False
+    counted: str = "queue"
+    limit: int = 0
+    interval: float = 0
+    debounce: float = 0
+    debounce_max: float = 0
+
+    @property
+    def kinds(self):
+        """The kinds of scopes that the queue has."""
+        has_tenants = self.is_fair or self.counted == "tenant"
+        return ["queue"] + ["tenant"] * has_tenants + ["key"] * bool(self.key)
+
+    def merges(self, job):
+        return self.key in ("latest", "first") and not job.is_awaited
+
+    def waits_in_place(self, job):
+        """Returns whether the job holds up its key until it is due."""
+        return self.key == "order" or self.merges(job)
+
+
+@dataclass(eq=False)
+class Job:
+    number: int  # the order of publishing
+    tenant: int
+    key: int
+    due: float
+    priority: int = 0
+    expires: float = math.inf
+    is_awaited: bool = False
+    is_retry: bool = False
+    arrived_at: float = 0.0
+    since: float = 0.0  # when the first of the jobs arrived that it has replaced
+    place: int = 0  # the order of arriving
+    overtaken_by: "Job | None" = None  # a newer job of its unique key that has started while this one was running
+
+    def scope(self, kind):
+        return QUEUE if kind == "queue" else (kind, getattr(self, kind))
+
+
+class Model:
+    def __init__(self, options, now):
+        self.options = options
+        self.now = now
+        self.delayed = []
+        self.arrived = []  # Only workers merge jobs, and none has seen these yet.
+        self.returned = []  # The same holds for these.
+        self.waiting = []
+        self.running = []
+        self.duplicates = []  # They are merged away, and a worker must drop them.
+        self.replaced_by = {}
+        self.last_starts = {}  # by scope: the job and its time
+        self.holds = {}  # by scope: the end
+        self.quiet_at = {}  # by key: the end of its debounce
+        self._places = count()
+
+    # Which jobs may start
+
+    def obstacle(self, job):
+        """Returns why a waiting job must not start now, or None. The narrowest scope is named first."""
+        options = self.options
+        same_key = [other for other in self.waiting if other.key == job.key]
+        if options.key == "order" and any(other.place < job.place for other in same_key):
+            return "the order of its key"
+        if any(self.now < other.due and options.waits_in_place(other) for other in same_key):
+            return "a delay in its key"
+        if self.now < self.quiet_at.get(job.key, 0):
+            return "the debounce of its key"
+        limits = {"key": 1, options.counted: options.limit}
+        for kind in reversed(options.kinds):
+            scope = job.scope(kind)
+            if limits.get(kind) and sum(other.scope(kind) == scope for other in self.running) >= limits[kind]:
+                return f"the limit of its {kind}"
+            if scope in self.last_starts and self.now < self.last_starts[scope][1] + options.interval:
+                return f"the rate of its {kind}"
+            if self.now < self.holds.get(scope, 0):
+                return f"a hold of its {kind}"
+        return None
+
+    def startable(self):
+        return [job for job in self.waiting if self.obstacle(job) is None]
+
+    # Which jobs are merged away
+
+    def merge_returned(self):
+        while self.returned:
+            job = self.returned.pop(0)
+            if job.overtaken_by:
+                self._replace(job, job.overtaken_by)
+            else:
+                self._join(job)
+
+    def merge_arrived(self):
+        while self.arrived:
+            job = self.arrived.pop(0)
+            job.since = job.arrived_at
+            if self.options.debounce and self.options.merges(job) and not job.is_retry:
+                self._debounce(job)
+            self._join(job)
+
+    def _competes(self, job):
+        return self.options.merges(job) and self.now < job.expires
+
+    def _rival(self, job):
+        others = self.running + self.waiting if self.options.key == "first" else self.waiting
+        return next((other for other in others if other.key == job.key and self._competes(other)), None)
+
+    def _debounce(self, job):
+        rival = self._rival(job)
+        if rival and rival.due <= max(self.now, self.quiet_at.get(job.key, 0)):
+            job.since = rival.since
+        elif rival and self.options.key == "first":
+            return  # The rival waits for a time of its own.
+        self.quiet_at[job.key] = min(job.arrived_at + self.options.debounce, job.since + self.options.debounce_max)
+
+    def _join(self, job):
+        rival = self._rival(job) if self._competes(job) else None
+        self.waiting.append(job)
+        if rival is None:
+            return
+        older, newer = sorted([job, rival], key=attrgetter("number"))
+        kept, dropped = (rival, job) if self.options.key == "first" else (newer, older)
+        kept.priority = max(kept.priority, dropped.priority)
+        self.waiting.remove(dropped)
+        self._replace(dropped, kept)
+
+    def _replace(self, dropped, kept):
+        self.duplicates.append(dropped)
+        self.replaced_by[dropped] = kept
+
+    # What happens to jobs
+
+    def enqueue(self, job):
+        if job.due <= self.now or (self.options.key == "first" and self.options.merges(job)):
+            self._arrive(job, self.now)
+        else:
+            self.delayed.append(job)
+
+    def advance(self, now):
+        self.now = now
+        for job in sorted(self.delayed, key=attrgetter("due")):
+            if job.due <= now:
+                self.delayed.remove(job)
+                self._arrive(job, job.due)
+
+    def _arrive(self, job, time):
+        job.arrived_at = time
+        job.place = next(self._places)
+        self.arrived.append(job)
+
+    def start(self, job):
+        job.overtaken_by = None
+        if self.options.key == "latest" and self._competes(job):
+            for other in self.running:
+                if other.key == job.key and other.number < job.number and not other.is_awaited:
+                    other.overtaken_by = job
+        self.waiting.remove(job)
+        self.running.append(job)
+        if self.options.interval:
+            self.last_starts[job.scope(self.options.counted)] = job, self.now
+
+    def undo_start(self, job):
+        """The job has not run, so it has used no rate, unless another start has followed."""
+        self.last_starts = {scope: start for scope, start in self.last_starts.items() if start[0] is not job}
+
+    def remove(self, job):
+        """The job has ended, has expired or was cancelled."""
+        for jobs in (self.delayed, self.arrived, self.returned, self.waiting, self.running, self.duplicates):
+            if job in jobs:
+                jobs.remove(job)
+
+    def give_back(self, job):
+        self.running.remove(job)
+        self.returned.append(job)
+
+    def retry(self, job, delay, options):
+        """``options`` are those of the job's worker, which may be from before a deploy."""
+        job.due = self.now + delay
+        job.is_retry = True
+        if options.waits_in_place(job):
+            self.give_back(job)
+            return
+        self.running.remove(job)
+        self.delayed.append(job)
+        self.advance(self.now)
+
+    def hold(self, job, seconds, options):
+        kind = next(kind for kind in ("tenant", "key", "queue") if kind in options.kinds)
+        scope = job.scope(kind)
+        if kind in self.options.kinds:
+            self.holds[scope] = max(self.holds.get(scope, 0), self.now + seconds)
+
+    def change(self, options):
+        """A deploy applies other options to the jobs that wait or run."""
+        if (options.counted, options.interval) != (self.options.counted, self.options.interval):
+            # Nobody knows when the running jobs have started, so a new rate assumes that it was just now.
+            running = self.running if options.interval else ()
+            self.last_starts = {job.scope(options.counted): (None, self.now) for job in running}
+        self.holds = {scope: end for scope, end in self.holds.items() if scope[0] in options.kinds}
+        self.quiet_at.clear()
+        for job in self.running:
+            job.since = self.now
+        self.options = options
+        for jobs in (self.returned, self.waiting, self.duplicates):
+            self.arrived += jobs
+            jobs.clear()
+        self.arrived.sort(key=attrgetter("place"))
