@@ -333,7 +333,7 @@ class History:
             options["delay"] = self.chance.choice((1, 5))
         if "priority" in traits and self.key != "order":
             options["priority"] = self.chance.choice((-2, 1, 2))
-        if "expires" in traits and not declared.debounce and declared.key != "first":
+        if "expires" in traits:
             options["expires"] = options.get("delay", 0) + self.chance.choice((0.5, 3))
         return options
 

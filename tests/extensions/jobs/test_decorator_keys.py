@@ -176,10 +176,11 @@ def test_fairness_applies_to_the_jobs_from_before_the_option(postroom):
 
 
 @pytest.mark.parametrize("options", [{"debounce": 5}, {"keep": "first"}], ids=str)
-def test_expires_does_not_turn_an_option_off_in_silence(postroom, options):
+def test_expires_does_not_turn_an_option_off(postroom, options):
     reindex = job("reindex", unique_by="page", **options)(lambda page: None)
-    with pytest.raises(PostroomError, match="leave out expires="):
-        reindex.with_options(expires=60).enqueue(7)
+    reindex.with_options(expires=60).enqueue_many([(7,)] * 3)
+    drained = postroom.drain()
+    assert (drained.done, drained.dropped) == (1, 2)
 
 
 def test_each_priority_leaves_a_fifth_of_its_starts_to_the_lower_ones(postroom):

@@ -279,7 +279,7 @@ class Deliveries:
         for event in self.in_flight.find(queue, event_id):
             headers = event.delivery.message.headers
             unstarted = self._executors is not None and self._executors.has_not_started(event)
-            running = event.state is not InFlightState.WAITING and not unstarted
+            running = event.state is not InFlightState.WAITING and not unstarted and not event.delivery.is_duplicate
             running |= event in self.queues[queue].recovery.undecided
             attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
             return InHand(running, attempt, error, event.progress)

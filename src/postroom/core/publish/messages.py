@@ -177,7 +177,7 @@ def _headers_of(route: Route[Any], options: PublishOptions) -> Headers:
     if options.urgent or options.priority is not None:
         headers |= _priority(route, options.urgent, options.priority)
     if options.expires is not None:
-        headers[h.DEADLINE] = _deadline(route, options.expires)
+        headers[h.DEADLINE] = time.time() + _seconds("expires", options.expires, route)
     if options.timeout is not None or options.hard_timeout is not None:
         headers |= _time_limits(route, options.timeout, options.hard_timeout)
     if options.name is not None or route.queue.is_shared:
@@ -186,16 +186,6 @@ def _headers_of(route: Route[Any], options: PublishOptions) -> Headers:
         headers |= _publishers_headers(route, options.headers)
         check_headers(route.name, headers)
     return headers
-
-
-def _deadline(route: Route[Any], expires: float | timedelta) -> float:
-    uniqueness = route.uniqueness
-    if uniqueness is not None and (uniqueness.debounce or uniqueness.keep == "first"):
-        raise PostroomError(
-            f'{route.label!r} has debounce or keep="first", which would not hold for a job that expires: leave out '
-            "expires=, and raise Drop if it is too late"
-        )
-    return time.time() + _seconds("expires", expires, route)
 
 
 def _publishers_headers(route: Route[Any], headers: Mapping[str, Header]) -> Headers:
