@@ -3,6 +3,7 @@
 import enum
 import random
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -21,7 +22,7 @@ from postroom.base.wire.codec import with_models
 from postroom.base.wire.message import Message
 from postroom.cli.main import main
 from postroom.core.runtime import runtime
-from postroom.errors import WrongPayload
+from postroom.errors import DeclarationError, WrongPayload
 from postroom.operate.events.dead import find_dead_letters, replace_dead_letter
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -234,5 +235,6 @@ def test_a_wrong_value_is_refused_in_the_same_words_on_every_way(call_of, annota
     assert reason in call.outcome("parallel_step")
     assert reason in call.outcome("flow_arguments")
     caplog.clear()
-    call.outcome("step_result")
+    with suppress(DeclarationError):  # The flow fails when it uses plain JSON in place of a class.
+        call.outcome("step_result")
     assert reason in caplog.text

@@ -327,7 +327,6 @@ class History:
 
     def draw_enqueue_options(self, traits):
         """Leaves out the options that the declaration refuses."""
-        declared = self.model.options
         options = {}
         if "delay" in traits and self.key != "order":
             options["delay"] = self.chance.choice((1, 5))

@@ -13,7 +13,7 @@ Steps of flows, schedules, edited dead letters and ``postroom publish`` get thei
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
@@ -24,7 +24,9 @@ from postroom.extend import DEFINITION, PublishOptions, Route, message_of, messa
 
 from .arguments import Arguments, SingleArgument, are_plain, fields_in
 from .call_details import details_header, details_in
-from .function import DeclaredFunction
+
+if TYPE_CHECKING:
+    from .function import DeclaredFunction  # --help does without
 
 _ONLY_CALL: Final[Headers] = {h.CALL: True}
 _TICK_FIELDS: Final = ["due"]
@@ -34,7 +36,7 @@ class JobDefinition(Struct, frozen=True, eq=False):
     """A job or a flow. ``has_own_queue`` says whether a flow that calls it must publish the call, because it has
     options or is a flow itself. Each method that returns a ``Content`` raises WrongPayload."""
 
-    declared: DeclaredFunction
+    declared: "DeclaredFunction"
     arguments: Arguments | SingleArgument
     route: Route[Any]
     has_own_queue: bool
