@@ -86,8 +86,10 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
 def figures_of_listed_queue(state: ListedQueue) -> QueueFigures:
     """Returns the figures of a queue for which the broker has answered. One that does not exist yet is empty."""
     outbox = state.outbox
+    of_broker = structs.asdict(state.figures_or_empty)
+    del of_broker["held_for"]
     return QueueFigures(
-        **structs.asdict(state.figures_or_empty),
+        **of_broker,
         queue=state.queue,
         running=state.running,
         put_off=state.put_off,
