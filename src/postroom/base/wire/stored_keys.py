@@ -117,7 +117,12 @@ def field_names(text: str | None) -> tuple[str, ...]:
 
 
 def lacks_keys(sources: Mapping[str, str], headers: Headers) -> bool:
-    return bool(sources) and any(_source_to_read(sources, header, headers) for header in _KEY_HEADERS)
+    """It runs twice for each event of a queue with keys, so it skips the headers that have no source."""
+    is_named = h.NAME in headers
+    for header in _KEY_HEADERS if is_named and sources else sources:
+        if (is_named or header in _KEY_HEADERS) and _source_to_read(sources, header, headers):
+            return True
+    return False
 
 
 def with_keys(sources: Mapping[str, str], headers: Headers, body: bytes) -> Headers:

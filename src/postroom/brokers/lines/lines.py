@@ -18,6 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
 from .events import Arrival, Claimed, EventLookup, Taken
+from .fifos import Fifos
 from .rows import (
     PAGE_SIZE,
     Deferral,
@@ -133,10 +134,11 @@ class Lines:
             self._tree.add(path, h.priority(headers), arrival.number)
         else:
             is_kept = self._unique.file(arrival, path, uniqueness)
+        name = leaf(path)
         due = self._due_time(headers)
-        if is_kept and due > max(self.now, self._tree.line(leaf(path)).deferred_until):
-            self._tree.await_retry(leaf(path), arrival.number, due)
-        self._tree.offer(leaf(path))
+        if is_kept and due > self.now and due > self._tree.line(name).deferred_until:
+            self._tree.await_retry(name, arrival.number, due)
+        self._tree.offer(name)
 
     def _due_time(self, headers: Headers) -> float:
         """Returns the time for which an event waits in its line, or 0."""
@@ -271,7 +273,7 @@ class Lines:
         priority for which it was ``offered``. Returns the event with its priority and its path from there. The lines
         on that path have left their parents."""
         line = self._tree.line(name)
-        fifos = self._tree.fifos(name)
+        fifos = Fifos(self._tree.rows, name, line)
         while offered in line.waiting:
             priority = _next_priority(line)
             self._look_ahead(fifos.front(priority), wanted)
@@ -292,7 +294,7 @@ class Lines:
             self._events.load(entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int))
 
     def _start(self, holder: int, number: int, path: LinePath) -> None:
-        has_expired = self._events.has_expired(number, self.now)
+        has_expired = self._checks_existence and self._events.has_expired(number, self.now)
         for name in (QUEUE, *path):
             line = self._tree.line(name)
             line.running[holder] = line.running.get(holder, 0) + 1

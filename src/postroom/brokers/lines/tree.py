@@ -40,7 +40,10 @@ class LineTree:
         return self.rows.get(name, _line_decoder, _EMPTY_LINE) if name else self.head.root
 
     def is_open(self, name: str) -> bool:
-        line, limit = self.line(name), self.limits[name[:1]][0]
+        return self._is_open(name, self.line(name))
+
+    def _is_open(self, name: str, line: Line) -> bool:
+        limit = self.limits[name[:1]][0]
         return line.closed_until <= self.now and not 0 < limit <= sum(line.running.values())
 
     def offer(self, name: str) -> None:
@@ -51,7 +54,7 @@ class LineTree:
         if line.deferral is not None and line.deferred_until <= self.now:
             self.end_deferral(line)
         priorities = line.waiting.keys() - line.offered
-        if priorities and self.is_open(name):
+        if priorities and self._is_open(name, line):
             for priority in priorities:
                 self.fifos(line.parent).append(priority, name)
             line.offered |= priorities
