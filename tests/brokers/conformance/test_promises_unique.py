@@ -128,8 +128,10 @@ def test_a_debounced_event_is_delayed_until_its_key_is_quiet(site, broker, queue
 
 def test_expired_and_unstarted_events_use_up_no_rate(site, broker, queue):
     sent = publish(broker, queue, "aaa", {h.DEADLINE: time.time() - 1}) + publish(broker, queue, "aa")
-    consumer = subscribed(site, queue, HOURLY, prefetch=1)
-    assert list(outcomes(consumer, queue, 3)) == sent[:3]
+    consumer = subscribed(site, queue, HOURLY)
+    consumer.ack(consumer.next(queue, 1))
+    assert consumer.key_backlog(queue).waiting == 1  # The first round has delivered all the others.
+    assert list(outcomes(consumer, queue, 2)) == sent[1:3]
     (unstarted,) = consumer.next(queue, 1)
     unstarted.is_unstarted = True
     consumer.give_back([unstarted])
