@@ -145,7 +145,7 @@ class History:
         traits = ["delay", "priority"]
         if chance.random() < 0.3:
             self.turns = Turns()
-        else:  # These can use up a turn, or begin the turns anew.
+        else:  # These can cost a tenant its turn or reset the order of turns, so turns are not checked.
             rare_steps += [self.cancel, self.deploy]
             traits += ["expires", "awaited"]
         # Each history leaves some steps and traits out, so that the others meet more often.

@@ -168,6 +168,12 @@ def time_limits(headers: Mapping[str, Header], usual: float | None) -> tuple[flo
     return soft, hard - soft
 
 
+def has_expired(headers: Mapping[str, Header], now: float) -> bool:
+    """Returns whether the event has a deadline that has passed."""
+    deadline = moment(headers, DEADLINE)
+    return deadline is not None and deadline <= now
+
+
 def awaits_result(headers: Mapping[str, Header]) -> bool:
     """Returns whether the worker's result is awaited, because the event is a request or a step of a flow."""
     return REPLY_TO in headers or STEP in headers

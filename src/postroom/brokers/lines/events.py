@@ -1,6 +1,5 @@
 """What a round knows of a queue's events. The lines themselves hold only their numbers."""
 
-import math
 from collections.abc import Iterable
 
 from msgspec import Struct
@@ -70,7 +69,4 @@ class EventLookup:
         return self._headers.get(number) or {}
 
     def has_expired(self, number: int, now: float) -> bool:
-        headers = self._headers.get(number)
-        if not headers:
-            return False
-        return (h.moment(headers, h.DEADLINE) or math.inf) <= now
+        return h.has_expired(self.headers(number), now)

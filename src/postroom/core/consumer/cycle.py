@@ -176,7 +176,7 @@ def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
     """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
     job is left to an executor, which ends it."""
     headers = event.delivery.message.headers
-    name, deadline = h.name_of(headers), h.moment(headers, h.DEADLINE)
-    if not name or (deadline is not None and deadline <= time.time()):
+    name = h.name_of(headers)
+    if not name or h.has_expired(headers, time.time()):
         return ""
     return why_newer(headers, jobs[name].version if name in jobs else None)

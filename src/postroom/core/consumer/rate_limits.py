@@ -77,8 +77,9 @@ class RateLimits:
         busy = Counter(self._key(event) for event in running)
         for event in waiting:
             key = self._key(event)
-            if interval and _has_expired(event):  # Its executor only drops it.
-                return event
+            headers = event.delivery.message.headers
+            if interval and h.DEADLINE in headers and h.has_expired(headers, time.time()):
+                return event  # Its executor only drops it.
             if (at_once and busy[key] >= at_once) or self._next.get(key, 0.0) > now:
                 continue
             self.started(event)
@@ -190,11 +191,6 @@ class RateLimits:
             self._put_off_of[key] -= 1
             if not self._put_off_of[key]:
                 del self._put_off_of[key]
-
-
-def _has_expired(event: InFlightEvent) -> bool:
-    deadline = h.moment(event.delivery.message.headers, h.DEADLINE)
-    return deadline is not None and deadline <= time.time()
 
 
 def _until_needed(event: InFlightEvent, work: float) -> float:
