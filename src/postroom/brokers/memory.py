@@ -479,8 +479,6 @@ class MemorySession(Session):
             event, keyed = self.held[queue].get(delivery.tag), self.keyed.get(queue)
             if event is None:
                 return False
-            if keyed is not None:
-                keyed.rescheduling(event.number, headers)
             if keyed is not None and keyed.demand.rules.retries_in_place(headers):
                 event.message, event.returns = copied(event.message, headers), 0
                 keyed.retried(event.number, delay)

@@ -19,7 +19,6 @@ from typing import Final, TypeVar
 from msgspec import Struct, structs
 
 from postroom.base.policy.report import KeyBacklog
-from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery, KeyDemand
 
@@ -208,11 +207,6 @@ class KeyedSubscription:
         """Reports an event that is retried in place in ``delay`` seconds."""
         self._retries[number] = delay
         self.returned([number])
-
-    def rescheduling(self, number: int, headers: Headers) -> None:
-        """Reports an event that is about to get these headers. One that waits for newer code has used no rate."""
-        if h.NEWER_SINCE in headers and number in self._rated:
-            self._rated[number].is_unstarted = True
 
     def hold(self, line: str, seconds: float) -> None:
         """Closes the line of a key for so many seconds, in the next round. See ``KeyRules.held_line``."""

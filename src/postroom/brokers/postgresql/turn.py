@@ -230,8 +230,6 @@ class Turn:
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
-        if queue in self._keyed:
-            self._keyed[queue].rescheduling(event_number(self._in_hand[seq].lane, seq), headers)
         if delay > 0:
             return self._move(
                 claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < NOTIFY_HORIZON else None
@@ -240,7 +238,6 @@ class Turn:
 
     def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
         number = event_number(self._in_hand[seq].lane, seq)
-        self._keyed[queue].rescheduling(number, headers)
         self._keyed[queue].retried(number, delay)
         change = self.note([seq], headers)
         self.give_back({queue: [seq]})

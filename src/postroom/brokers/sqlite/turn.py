@@ -149,7 +149,6 @@ class Turn:
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> bool:
-        self._report_rescheduling(queue, seq, headers)
         self._left(queue, [seq])
         now = time.time()
         due = now + delay if delay > 0 else None
@@ -168,13 +167,9 @@ class Turn:
     def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> bool:
         update = f"UPDATE events SET headers = ?, returns = 0 WHERE seq = ? AND {_MINE}"  # noqa: S608
         was_held = self._connection.execute(update, (encoded(headers), seq, self._session)).rowcount > 0
-        self._report_rescheduling(queue, seq, headers)
         self.give_back({queue: [seq]})
         self.reports.append((queue, methodcaller("retried", seq, delay)))
         return was_held
-
-    def _report_rescheduling(self, queue: str, seq: int, headers: Headers) -> None:
-        self.reports.append((queue, methodcaller("rescheduling", seq, headers)))
 
     def bury(self, queue: str, seq: int, headers: Headers) -> bool:
         self._left(queue, [seq])

@@ -454,6 +454,8 @@ class Settlement:
 
     async def _replaced(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
         if isinstance(verdict, Reschedule):
+            if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
+                delivery.is_unstarted = True
             return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
         return await self._session.bury(delivery, verdict.headers)
 
