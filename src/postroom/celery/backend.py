@@ -9,29 +9,18 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from kombu.utils.encoding import ensure_bytes
 
-from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import uncommitted
-from postroom.extensions.results.cleanup import delete_expired
-from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
+from postroom.extensions.results import celery_rows
+from postroom.extensions.results.results import DEFAULT_RETENTION
 from postroom.extensions.results.states import ResultState
 
-from . import result_rows as rows
 from .chords import Chord
 from .django_setup import apply_settings
 
 MIN_POLL_INTERVAL: Final = 0.002
 POLL_SHARE: Final = 0.1
 """A waiting caller sleeps for this share of the time that it has waited, but at most for Celery's ``interval``."""
-
-_REPLACE: Final = f"""
-UPDATE results SET state = %s, body = %s, at = %s, expires = %s
-WHERE queue = %s AND event = %s AND {IS_OWN} AND (state <> {ResultState.DONE:d} OR expires < %s)
-"""  # noqa: S608
-_READ: Final = f"""
-SELECT event, body FROM results
-WHERE queue = %s AND event IN ({{}}) AND {IS_OWN} AND (expires IS NULL OR expires >= %s)
-"""  # noqa: S608
 
 Meta = dict[str, Any]
 Callback = Callable[..., object] | None
@@ -80,20 +69,15 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _write(self, key: bytes, value: str | bytes, state: ResultState, seconds: float | None) -> None:
         apply_settings()
-        event, body, expires = rows.shortened(key), ensure_bytes(value), rows.expiry(seconds)
-        if not rows.insert(event, state=int(state), body=body, expires=expires):
-            now = time.time()
-            if not rows.change(_REPLACE, int(state), body, now, expires, CELERY_RESULTS, event, now):
-                rows.insert(event, state=int(state), body=body, expires=expires)  # it may have been deleted since
+        celery_rows.store(key, state, ensure_bytes(value), seconds)
 
     def delete(self, key: bytes) -> None:
         apply_settings()
-        rows.forget(rows.shortened(key))
+        celery_rows.forget(key)
 
     def cleanup(self) -> None:
         """Deletes the expired rows now. Workers do that by themselves, so no periodic task has to call it."""
-        for _ in delete_expired(results(CELERY_RESULTS).table):
-            pass
+        celery_rows.delete_all_expired()
 
     # Reading
 
@@ -102,14 +86,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
         apply_settings()
-        events = [rows.shortened(key) for key in keys]
-        found: dict[str, bytes] = {}
-        for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
-            some = events[first : first + MAX_IDS_PER_STATEMENT]
-            statement = _READ.format(", ".join(["%s"] * len(some)))
-            selected = rows.select(statement, CELERY_RESULTS, *some, time.time())
-            found.update((event, bytes(body)) for event, body in selected)
-        return [found.get(event) for event in events]
+        return celery_rows.load(keys)
 
     # Waiting
 

@@ -17,8 +17,8 @@ from postroom.extend import Broker, Browsed, MissingQueue, current, store_of
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
+from .results.flow_rows import flow_rows_of
 from .results.outcomes import kept_for, stored_outcome
-from .results.results import results_of
 from .results.states import FlowState
 from .results.stored_outcome import StoredOutcome
 
@@ -136,6 +136,6 @@ def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) 
         return EventFacts(EventState.DELAYED, due=due, stored=stored)
     facts = EventFacts(EventState.WAITING, stored=stored)
     if suspension.items > 1:
-        done = results_of(broker, queue).count_items(event_id, suspension.operation)
+        done = flow_rows_of(broker, queue).count_items(event_id, suspension.operation)
         facts.progress = Progress(done, suspension.items)
     return facts

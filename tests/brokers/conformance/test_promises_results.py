@@ -7,6 +7,7 @@ import pytest
 
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.storage import ResultsTable
+from postroom.extensions.results.outcome_rows import OutcomeRows
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import FlowState, ResultState, StepState
 from tests.brokers.conformance.site import Site
@@ -67,7 +68,7 @@ def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str) -> Non
 
 def test_a_burial_that_is_reported_late_keeps_a_newer_result(broker: Broker, queue: str) -> None:
     """The event was requeued and has finished before the process of ``on_buried`` got to it."""
-    stored, died = Results(table(broker), queue), time.time() - 1
+    stored, died = OutcomeRows(table(broker), queue), time.time() - 1
     stored.set_own("requeued", ResultState.DONE, "", b"7", 60)
     stored.set_buried("requeued", b'"why"', died, 60)
     stored.set_own("published again", ResultState.DONE, "", b"7", 60)

@@ -26,8 +26,8 @@ from postroom import (
 )
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, DeclarationError
-from postroom.extensions.flows.item_rows import ItemRows
 from postroom.extensions.flows.store import FlowStore
+from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import StepState
 from tests.extensions.flows.effects import broken, do, effects, requeue, result_of

@@ -26,7 +26,7 @@ from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError
-from postroom.extensions.flows.searched_rows import kept_rows
+from postroom.extensions.results.searched_rows import kept_rows
 from postroom.operate.events.contents import in_attempt
 from postroom.operate.events.erase import erase_value
 from postroom.operate.events.search import SearchQuery, search_events

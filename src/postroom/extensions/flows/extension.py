@@ -16,7 +16,6 @@ from postroom.extend import (
     CancelRequest,
     Cause,
     Ending,
-    Erasure,
     Extension,
     Handler,
     QueuePolicy,
@@ -108,9 +107,6 @@ class Flows(Extension):
         if request.erasure is not None:
             return erasing.erase_event(request.erasure, request, proceed)
         return cancelling.cancel_event(request, proceed)
-
-    def erase(self, erasure: Erasure) -> None:
-        erasing.erase(erasure)
 
 
 def _discard(

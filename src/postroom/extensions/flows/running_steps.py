@@ -15,7 +15,8 @@ from postroom.base.policy.report import MAX_RUNNING, WorkerReport
 from postroom.base.signals import Retry
 from postroom.base.wire.step_key import ID_PREFIX
 from postroom.extend import Broker, Cancelling, MissingQueue
-from postroom.extensions.results.results import Results, Row
+from postroom.extensions.results.flow_rows import FlowRows
+from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 
 from .failure import Abandoned
@@ -56,7 +57,7 @@ def interrupt_items(store: FlowStore, flow: str, step: str, queues: Collection[s
 
 def _has_live_children(store: FlowStore, step: Row) -> bool:
     queues = details_in(step.source).child_queues
-    return any(Results(store.results.table, queue).has_live_flow(_prefix(step)) for queue in queues)
+    return any(FlowRows(store.results.table, queue).has_live_flow(_prefix(step)) for queue in queues)
 
 
 def _is_running(broker: Broker, queues: Collection[str], step: Row, waited: float) -> bool:

@@ -22,6 +22,7 @@ from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, DeclarationError
 from postroom.extend import Attempt, Route, broker, current, current_attempt
 from postroom.extensions.calls.arguments import Arguments
+from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.states import StepState
 
 from . import lost_result
@@ -30,7 +31,6 @@ from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
 from .failure import FAILURES, Failure, check_attempts, failure_of, failure_of_burial, is_last
 from .functions import function_at, is_async, location_of, result_type, typed, with_shapes_restored
-from .item_rows import ItemRows
 from .messages import Call, JobCall
 from .renamed_jobs import present_location
 from .store import FlowStore

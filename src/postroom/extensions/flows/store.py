@@ -22,13 +22,14 @@ from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.step_key import StepKey, item_id
 from postroom.extend import Broker
-from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Results, Row, fenced, results_of
+from postroom.extensions.results.flow_rows import FlowRows
+from postroom.extensions.results.item_rows import ItemRows, is_complete
+from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Row, check_epoch, fenced, results_of
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .failure import CANCELLED, Abandoned, Failure
 from .fingerprint import Details, details_in
-from .item_rows import ItemRows, is_complete
 from .machine import Action, Delivered, Dropped, Input, transition, wake_up_token
 from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
 from .record import NOTIFIED, SUSPENDED, TOMBSTONE, Record, Stored, stored_in
@@ -53,7 +54,7 @@ class FlowStore:
         self.broker = broker or extend.broker()
         self._epoch = epoch
         self._table = table = fenced(results_of(self.broker, queue).table, epoch)
-        self.results = Results(retrying(table) if broker is None else table, queue)
+        self.results = FlowRows(retrying(table) if broker is None else table, queue)
         self._in_worker = broker is None
 
     def call(self, act: Callable[[], T]) -> T:
@@ -63,7 +64,7 @@ class FlowStore:
         def in_epoch() -> T:
             nonlocal is_retry
             if is_retry and self._epoch:
-                self._table("SELECT 1", (), False)  # The outage may have undone the reason for this call.
+                check_epoch(self._table)  # The outage may have undone the reason for this call.
             is_retry = True
             return act()
 

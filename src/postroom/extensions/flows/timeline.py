@@ -14,7 +14,8 @@ from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.step_key import UNNAMED, reported_name
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.extend import current
-from postroom.extensions.results.results import Items, Results, Row
+from postroom.extensions.results.flow_rows import FlowRows, Items
+from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 
 from .failure import Failure
@@ -34,7 +35,7 @@ MAX_ERROR_LENGTH: Final = 1000
 
 
 class LoadedRows:
-    """Answers the timeline's queries of ``Results`` from the rows of one flow that a replay has in memory."""
+    """Answers the timeline's queries of ``FlowRows`` from the rows of one flow that a replay has in memory."""
 
     def __init__(self, rows: Iterable[Row]) -> None:
         self._steps: dict[str, Row] = {}
@@ -65,7 +66,7 @@ class LoadedRows:
         ]
 
 
-def final_timeline(stored: Results | LoadedRows, flow: str, record: Record) -> tuple[RecordedStep, ...]:
+def final_timeline(stored: FlowRows | LoadedRows, flow: str, record: Record) -> tuple[RecordedStep, ...]:
     """Returns the timeline that the history keeps of a flow that ends. It has no results and no tracebacks."""
     return tuple(map(_final, timeline(stored, flow, record, is_dead=False)))
 
@@ -88,7 +89,7 @@ def _final(step: RecordedStep) -> RecordedStep:
     return structs.replace(step, state=state, result="", error=error, traceback="", parts=parts, checkpoint=False)
 
 
-def timeline(stored: Results | LoadedRows, flow: str, record: Record, is_dead: bool) -> list[RecordedStep]:
+def timeline(stored: FlowRows | LoadedRows, flow: str, record: Record, is_dead: bool) -> list[RecordedStep]:
     """Returns the latest steps of a flow: those that have ended, in that order, and then the running ones."""
     items: dict[str, list[Items]] = {}
     for some in stored.items_by_state(flow):
@@ -148,7 +149,7 @@ def _step(row: Row) -> RecordedStep:
     return RecordedStep(row.step, "done", until)
 
 
-def _parallel(stored: Results | LoadedRows, flow: str, row: Row, items: list[Items], is_dead: bool) -> RecordedStep:
+def _parallel(stored: FlowRows | LoadedRows, flow: str, row: Row, items: list[Items], is_dead: bool) -> RecordedStep:
     body = msgspec.json.decode(row.body)
     count, done = body if isinstance(body, int) else None, sum(each.number for each in items)
     failed = next((each for each in items if each.state == StepState.FAILED), None)
@@ -167,7 +168,7 @@ def _parallel(stored: Results | LoadedRows, flow: str, row: Row, items: list[Ite
     return step if first is None else _failed(step, first)
 
 
-def _parts(stored: Results | LoadedRows, flow: str, row: Row, step: RecordedStep) -> tuple[RecordedStep, ...]:
+def _parts(stored: FlowRows | LoadedRows, flow: str, row: Row, step: RecordedStep) -> tuple[RecordedStep, ...]:
     """Returns rows for the items of a parallel step: for all if they are few, and otherwise for the first failed."""
     count, calls = step.items or 0, details_in(row.source).calls
     is_small = 0 < count <= MAX_PARTS

@@ -31,10 +31,11 @@ from postroom.extend import (
     find_assignment,
 )
 
+from .outcome_rows import OutcomeRows
 from .results import results, results_beside
-from .retrying import retrying_results
-from .states import NOT_KEPT, ResultState
-from .stored_outcome import SOURCES, StoredOutcome
+from .retrying import retrying_outcomes
+from .states import NOT_KEPT
+from .stored_outcome import SOURCES, StoredOutcome, outcome_in
 
 log = logging.getLogger("postroom")
 
@@ -64,7 +65,7 @@ def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome |
         return None
     stored = results_beside(broker, queue)
     row = None if stored is None else stored.one(event_id)
-    return None if row is None else StoredOutcome.of(queue, row)
+    return None if row is None else outcome_in(queue, row)
 
 
 class KeptResults(Extension):
@@ -111,7 +112,7 @@ class KeptResults(Extension):
         if ending.is_burial:
             died = h.moment(message.headers, h.DIED) or time.time()
             reason = msgspec.json.encode(ending.reason)
-            retrying_results(queue, message.epoch).set_buried(message.id, reason, died, seconds)
+            retrying_outcomes(queue, message.epoch).set_buried(message.id, reason, died, seconds)
             return
         if _skips_duplicates(queue, job) or h.CANCELS in message.headers or ending.cause is Cause.MARKED:
             replaces_until = _NEVER
@@ -137,7 +138,9 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
     reason = msgspec.json.encode(_REASONS.get(ending.cause, "{}").format(ending.reason))
     try:
         if (stored := results_beside(ending.broker, ending.queue)) is not None:
-            stored.set_discarded(ending.message.id, SOURCES[ending.outcome], reason, replaces_until, seconds)
+            OutcomeRows.of(stored).set_discarded(
+                ending.message.id, SOURCES[ending.outcome], reason, replaces_until, seconds
+            )
     except PostroomError as error:
         log.warning(
             "%s %s has ended without a result, which cannot be recorded: %s", ending.queue, ending.message.id, error
@@ -170,8 +173,8 @@ def _keep(assignment: Assignment, event: Message, returned: Any) -> None:
     source = NOT_KEPT + value.problem if value.problem else ""
     if source:
         log.error("%s %s is done, but %s", queue.name, event.id, source)
-    stored = retrying_results(queue.name, event.epoch)
-    stored.set_own(event.id, ResultState.DONE, source, value.body, assignment.options.keep_results or 0.0)
+    stored = retrying_outcomes(queue.name, event.epoch)
+    stored.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
 
 
 @lru_cache(1000)

@@ -9,7 +9,8 @@ from postroom.base.signals import Retry
 from postroom.errors import BrokerError
 from postroom.extend import Refused, ResultsTable, running
 
-from .results import Results, fenced, results
+from .outcome_rows import OutcomeRows
+from .results import fenced, results
 
 T = TypeVar("T")
 
@@ -37,10 +38,10 @@ def retry_while_unavailable(act: Callable[[], T]) -> T:
             attempt.restart_time_limit()
 
 
-def retrying_results(queue: str, epoch: str) -> Results:
-    """Returns the queue's ``Results`` for use in a worker: its statements are fenced by the epoch of the worker's
+def retrying_outcomes(queue: str, epoch: str) -> OutcomeRows:
+    """Returns the queue's ``OutcomeRows`` for use in a worker: its statements are fenced by the epoch of the worker's
     event, and retried by ``retry_while_unavailable``."""
-    return Results(retrying(fenced(results(queue).table, epoch)), queue)
+    return OutcomeRows(retrying(fenced(results(queue).table, epoch)), queue)
 
 
 def retrying(table: ResultsTable) -> ResultsTable:

@@ -9,8 +9,9 @@ from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.states import Outcome
 from postroom.extend import find_assignment
 
+from .kinds import RowKind, kind_of
 from .results import Row
-from .states import NOT_ENDED, NOT_KEPT, FlowState, ResultState
+from .states import NOT_KEPT, FlowState, ResultState
 
 SOURCES: Final = {Outcome.CANCELLED: "cancelled", Outcome.DROPPED: "discarded"}
 """The ``source`` of a row whose event has left no dead letter. Release 0.4 has written ``discarded`` for both."""
@@ -25,17 +26,30 @@ class StoredOutcome(Struct, frozen=True):
     outcome: Outcome | None
     error: str = ""
 
-    @classmethod
-    def of(cls, queue: str, row: Row) -> "StoredOutcome":
-        is_declared_flow = find_assignment(queue + SIGNALS_SUFFIX) is not None
-        if row.state in NOT_ENDED:
-            return cls(row, True, Outcome.FAILED if row.state == FlowState.DEAD else None)
-        if row.state == ResultState.DONE and row.source.startswith(NOT_KEPT):
-            return cls(row, is_declared_flow, Outcome.SUCCEEDED, row.source)
-        if row.state == ResultState.DONE:
-            return cls(row, is_declared_flow or bool(row.source), Outcome.SUCCEEDED)  # A flow stores its token.
-        if row.body == b"null":
-            return cls(row, True, Outcome.CANCELLED, "it was cancelled or dropped")
-        outcome = next((outcome for outcome, source in SOURCES.items() if source == row.source), Outcome.FAILED)
-        reason = msgspec.json.decode(row.body)
-        return cls(row, False, outcome, reason if isinstance(reason, str) else "")
+
+def outcome_in(queue: str, row: Row) -> StoredOutcome | None:
+    """Decodes an event's own row. Returns None if the row belongs to no job and no flow."""
+    kind = kind_of(queue, row, is_declared_flow=find_assignment(queue + SIGNALS_SUFFIX) is not None)
+    if kind is RowKind.FLOW:
+        return _of_flow(row)
+    return _of_job(row) if kind is RowKind.RESULT else None
+
+
+def _of_flow(row: Row) -> StoredOutcome:
+    if row.state == FlowState.DONE:
+        return StoredOutcome(row, True, Outcome.SUCCEEDED, _why_not_kept(row))
+    if row.state == FlowState.CANCELLED:
+        return StoredOutcome(row, True, Outcome.CANCELLED, "it was cancelled or dropped")
+    return StoredOutcome(row, True, Outcome.FAILED if row.state == FlowState.DEAD else None)
+
+
+def _of_job(row: Row) -> StoredOutcome:
+    if row.state == ResultState.DONE:
+        return StoredOutcome(row, False, Outcome.SUCCEEDED, _why_not_kept(row))
+    outcome = next((outcome for outcome, source in SOURCES.items() if source == row.source), Outcome.FAILED)
+    reason = msgspec.json.decode(row.body)
+    return StoredOutcome(row, False, outcome, reason if isinstance(reason, str) else "")
+
+
+def _why_not_kept(row: Row) -> str:
+    return row.source if row.source.startswith(NOT_KEPT) else ""

@@ -17,8 +17,8 @@ from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
 from postroom.brokers.questions import Unconfirmed
-from postroom.extensions.flows.searched_rows import kept_rows
 from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.searched_rows import kept_rows
 from postroom.operate.queue_names import known_queues
 
 from . import dead

@@ -24,8 +24,8 @@ from postroom.extensions.flows.machine import Action, Rewind, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
 from postroom.extensions.flows.record import NOTIFIED, begun_in, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
-from postroom.extensions.results import results
-from postroom.extensions.results.results import Results, Row, results_of
+from postroom.extensions.results.flow_rows import FlowRows, count_by_state, flow_rows_of
+from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import FlowState
 
 StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
@@ -165,7 +165,7 @@ def count_flows(
     """Returns the number of flows in these states, by queue and state, omitting queues without any. Like the
     functions below, raises Unsupported if flows cannot run on this broker."""
     chosen = [state for state, name in STATES.items() if name in states]
-    found = results.counts(results_of(broker, "").table, queues, chosen)
+    found = count_by_state(flow_rows_of(broker, "").table, queues, chosen)
     return {
         queue: {name: its[state] for state, name in STATES.items() if state in its} for queue, its in found.items()
     }
@@ -195,7 +195,7 @@ def flows_by_state(
     broker: Broker, queue: str, most: int, states: Sequence[StateName] = UNFINISHED_FLOW_STATES
 ) -> list[Flow]:
     """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
-    stored = results_of(broker, queue)
+    stored = flow_rows_of(broker, queue)
     return [
         _flow(stored, queue, event, row)
         for state, name in STATES.items()
@@ -204,7 +204,7 @@ def flows_by_state(
     ]
 
 
-def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
+def _flow(stored: FlowRows, queue: str, event: str, row: Row) -> Flow:
     record = stored_in(row).record
     flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
     flow.cancelling, flow.turn = bool(record.cancellation), record.turn
@@ -225,7 +225,7 @@ def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
 def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
     """Returns the flow with this id, or the only unfinished one whose id begins like this. None if there is none, or
     if it has done no step. Raises PostroomError if there are several."""
-    stored = results_of(broker, queue)
+    stored = flow_rows_of(broker, queue)
     row = stored.one(beginning)
     if row is not None:
         return _flow(stored, queue, beginning, row)

@@ -28,8 +28,9 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
-from postroom.extensions.flows.searched_rows import Kept, in_kept, kept_rows
+from postroom.extensions.flows.searching import in_kept, starting_event
 from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.searched_rows import Kept, kept_rows
 from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known_queues
 
@@ -240,7 +241,7 @@ class _Search:
 
     def add_flows_without_event(self) -> None:
         for kept in self._flows.values():
-            event = kept.message or Message(kept.event, b"", {}, 0.0)
+            event = starting_event(kept) or Message(kept.event, b"", {}, 0.0)
             if self._has_name(name := h.name_of(event.headers)):
                 state = flows.STATES.get(FlowState(kept.row.state), "")
                 hit = SearchHit(
@@ -579,5 +580,5 @@ def flow_mark(kept: Kept) -> bytes:
     """Returns the fingerprint of a flow that can be cancelled, or empty bytes if it has ended or is dead."""
     if not kept.is_unfinished_flow or kept.row.state == FlowState.DEAD:
         return b""
-    started = kept.message
+    started = starting_event(kept)
     return mark(kept.queue, Message(f"flow {kept.event}", b"", {}, started.published if started else 0.0))

@@ -15,7 +15,7 @@ from postroom.brokers.base import Broker
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import NOTIFIED, stored_in
 from postroom.extensions.flows.signals import has_flow
-from postroom.extensions.results.results import Results, results_beside
+from postroom.extensions.results.flow_rows import FlowRows, flow_rows_beside
 from postroom.extensions.results.states import FlowState
 
 MAX_READ: Final = 2000
@@ -26,11 +26,11 @@ def waiting_too_long(broker: Broker, queues: Collection[str]) -> list[Problem]:
     """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
     Raises PostroomError."""
     with_flows = [queue for queue in queues if has_flow(queue) or queue + SIGNALS_SUFFIX in queues]
-    tables = {queue: results_beside(broker, queue) for queue in with_flows}
+    tables = {queue: flow_rows_beside(broker, queue) for queue in with_flows}
     return [problem for queue, stored in tables.items() if stored for problem in _of_queue(queue, stored)]
 
 
-def _of_queue(queue: str, stored: Results) -> Iterator[Problem]:
+def _of_queue(queue: str, stored: FlowRows) -> Iterator[Problem]:
     usual = {kind: usual_wait(seconds) for kind, seconds in waits.samples(stored.table, queue).items()}
     rows = stored.flows(FlowState.WAITING, MAX_READ) if usual else []
     now, ages = time.time(), defaultdict[str, list[float]](list)

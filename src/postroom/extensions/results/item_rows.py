@@ -9,8 +9,10 @@ from typing import Final
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.wire.step_key import StepKey
 from postroom.extend import ResultsTable
-from postroom.extensions.results.results import ADD_IF, IS_OWN
-from postroom.extensions.results.states import ENDED, StepState
+
+from .flow_rows import ADD_IF
+from .results import IS_OWN
+from .states import ENDED, StepState
 
 ITEMS_PER_READ: Final = 64
 MAX_REMEMBERED_STEPS: Final = 10_000

@@ -9,8 +9,8 @@ import pytest
 
 from postroom.base.wire.step_key import StepKey
 from postroom.brokers.connect import connect
-from postroom.extensions.flows.item_rows import ItemRows, is_complete
-from postroom.extensions.results.results import Results
+from postroom.extensions.results.flow_rows import FlowRows
+from postroom.extensions.results.item_rows import ItemRows, is_complete
 from postroom.extensions.results.states import StepState
 
 pytestmark = pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def tables(project):
 
 def started(table, flow, count):
     """Stores the checkpoint of a parallel step, and returns the keys of its items."""
-    Results(table, "books").add(flow, "parse", 0, StepState.STARTED, "seed", b"%d" % count)
+    FlowRows(table, "books").add(flow, "parse", 0, StepState.STARTED, "seed", b"%d" % count)
     return [StepKey("books", flow, "parse", item, count, "seed") for item in range(1, count + 1)]
 
 
@@ -71,7 +71,7 @@ def test_an_item_that_a_requeue_has_deleted_is_missing_again(tables):
     table, _ = tables
     first, second, third = started(table, "flow", 3)
     ItemRows(third).add(table, StepState.FAILED, "", b"1")
-    Results(table, "books").forget_failed_items("flow", "parse")
+    FlowRows(table, "books").forget_failed_items("flow", "parse")
     for key in (first, second):
         add(table, key)
     assert not is_complete(table, "books", "flow", "parse", 3)

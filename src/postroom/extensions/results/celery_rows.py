@@ -1,10 +1,11 @@
-"""Runs the statements of the result backend on the table ``results``.
+"""The rows of Celery's result backend. ``chord_rows`` runs its statements through this module too.
 
 All rows have the queue name ``celery-results``, which is no real queue. The column ``event`` has Celery's key.
 """
 
 import hashlib
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
@@ -12,8 +13,11 @@ from typing import Any, Final
 from postroom.base.system.libraries import imported
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import broker, running
-from postroom.extensions.results.results import results
-from postroom.extensions.results.retrying import retry_while_unavailable
+
+from .cleanup import delete_expired
+from .results import IS_OWN, MAX_IDS_PER_STATEMENT, results
+from .retrying import retry_while_unavailable
+from .states import ResultState
 
 MAX_KEY_LENGTH: Final = 128
 """The width of the column ``event`` in the application's database."""
@@ -23,6 +27,51 @@ INSERT INTO results (queue, event, step, item, state, source, body, at, expires)
 VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s) ON CONFLICT DO NOTHING
 """
 _FORGET: Final = "DELETE FROM results WHERE queue = %s AND event = %s"
+_REPLACE: Final = f"""
+UPDATE results SET state = %s, body = %s, at = %s, expires = %s
+WHERE queue = %s AND event = %s AND {IS_OWN} AND (state <> {ResultState.DONE:d} OR expires < %s)
+"""  # noqa: S608
+_READ: Final = f"""
+SELECT event, body FROM results
+WHERE queue = %s AND event IN ({{}}) AND {IS_OWN} AND (expires IS NULL OR expires >= %s)
+"""  # noqa: S608
+
+
+def store(key: str | bytes, state: ResultState, body: bytes, seconds: float | None) -> None:
+    """Stores a key's value for ``seconds``, unless it has a success that has not expired."""
+    event = shortened(key)
+    expires = expiry(seconds)
+    if insert(event, state=int(state), body=body, expires=expires):
+        return
+    now = time.time()
+    if not change(_REPLACE, int(state), body, now, expires, CELERY_RESULTS, event, now):
+        insert(event, state=int(state), body=body, expires=expires)  # it may have been deleted since
+
+
+def load(keys: Sequence[str | bytes]) -> list[bytes | None]:
+    """Returns the value of each key, or None if it has none or that has expired."""
+    events = [shortened(key) for key in keys]
+    found: dict[str, bytes] = {}
+    for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
+        some = events[first : first + MAX_IDS_PER_STATEMENT]
+        statement = _READ.format(", ".join(["%s"] * len(some)))
+        selected = select(statement, CELERY_RESULTS, *some, time.time())
+        found.update((event, bytes(body)) for event, body in selected)
+    return [found.get(event) for event in events]
+
+
+def forget(key: str | bytes) -> None:
+    """Deletes all rows of a key."""
+    change(_FORGET, CELERY_RESULTS, shortened(key))
+
+
+def delete_all_expired() -> None:
+    """Deletes the expired rows of the whole table."""
+    for _ in delete_expired(results(CELERY_RESULTS).table):
+        pass
+
+
+# For this package
 
 
 def select(statement: str, *values: object) -> list[tuple[Any, ...]]:
@@ -48,10 +97,6 @@ def insert(
     """Inserts a row for the key ``event``, by default its own row, and returns False if the row exists. A key's other
     rows expire with its own row."""
     return bool(change(_INSERT, CELERY_RESULTS, event, step, item, state, source, body, time.time(), expires))
-
-
-def forget(event: str) -> None:
-    change(_FORGET, CELERY_RESULTS, event)
 
 
 def expiry(seconds: float | None) -> float | None:
