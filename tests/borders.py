@@ -1,4 +1,4 @@
-"""The rules about imports that import-linter cannot check, because they concern strings or single names.
+"""The borders that import-linter cannot check, because they concern strings or single names.
 
 ``python -m tests.borders`` prints what breaks them, for ``make check``."""
 
@@ -21,6 +21,9 @@ NAMES_ANY_MODULE = {
 }
 NO_IMPORT = {"startswith", "is_installed", "getLogger"}
 """Functions that take a module's name without importing it."""
+
+KNOWS_SUFFIXES = "postroom.base.wire.flow_queues"
+SUFFIXES = {".steps", ".signals"}
 
 
 class Source:
@@ -70,9 +73,10 @@ def is_in(module, package):
 
 
 def violations(source):
-    """Yields a sentence for each import that breaks a rule."""
+    """Yields a sentence for each breach of a rule."""
     public = listed(FOR_USERS, FOR_PROGRAMS)
     for module in source.trees:
+        yield from _uses_of_suffixes(module, source.trees[module])
         is_app = is_in(module, APPS)
         for named in source.named_in_strings(module) if module not in NAMES_ANY_MODULE else ():
             if not _may_import(module, named):
@@ -83,6 +87,12 @@ def violations(source):
             is_door = origin == "postroom.extend" and module == EXTENSION_OF_THE_APPS
             if not (is_in(origin, APPS) or is_door or (origin in public and name in {"", *public[origin]})):
                 yield f"{module} imports {origin}.{name}, but the bundled apps may use only public names"
+
+
+def _uses_of_suffixes(module, tree):
+    for node in ast.walk(tree) if module != KNOWS_SUFFIXES else ():
+        if isinstance(node, ast.Constant) and node.value in SUFFIXES:
+            yield f"{module}:{node.lineno} has the suffix {node.value}: use role_of, steps_queue or signals_queue"
 
 
 def _may_import(module, other):

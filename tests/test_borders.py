@@ -44,6 +44,8 @@ def test_extend_has_the_names_that_type_checkers_see(source):
         ("processors.rows", "from postroom.extend import Extension", "only public names"),
         ("processors.rows", "from postroom.live import page\npage.rights", "only public names"),
         ("processors.rows", "from postroom.live import page\npage.token", None),
+        ("cli.event", "queue.endswith('.steps')", "use role_of"),
+        ("operate.events.erase", "f'{queue}.signals' in names", "use role_of"),
         ("extensions.once", "apps.is_installed('postroom.django')", None),
         ("cli.main", "import_module('postroom.core.consumer')", None),
     ],

@@ -28,6 +28,8 @@ connection. Each outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``
 let a time limit cancel a statement. To interrupt a call on another thread ``start_waker`` returns a ``Waker``, which
 ends the call's wait for a socket or a child process.
 
+``role_of``, ``has_flows`` and ``owning_queue`` say what a queue is for.
+
 The other names are public ones of ``postroom``, which imports the features and so cannot be imported by them. Every
 name is imported on first use, so a process loads only what it needs.
 """
@@ -100,6 +102,7 @@ __all__ = [
     "find_assignment",
     "find_queue",
     "find_route",
+    "has_flows",
     "in_callers_transaction",
     "is_own_package",
     "job_modules",
@@ -111,12 +114,14 @@ __all__ = [
     "new_broker",
     "new_message",
     "on_buried",
+    "owning_queue",
     "queue_json_publish",
     "queues_by_code",
     "refuse_async",
     "refuse_declaration",
     "register",
     "relay_of_process",
+    "role_of",
     "running",
     "send",
     "send_messages",
@@ -172,6 +177,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.project import is_own_package
     from postroom.core.queues.queue import Queue, QueueLike, QueueOptions, Route
     from postroom.core.queues.registry import DEFINITION, assignments, find_assignment, find_queue, find_route
+    from postroom.core.queues.roles import has_flows, owning_queue, role_of
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import Source, sources
@@ -239,6 +245,7 @@ else:
             ".core.queues.project": ("is_own_package",),
             ".core.queues.queue": ("Queue", "QueueLike", "QueueOptions", "Route"),
             ".core.queues.registry": ("DEFINITION", "assignments", "find_assignment", "find_queue", "find_route"),
+            ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
             ".core.relay.sources": ("Source", "sources"),

@@ -12,9 +12,10 @@ from msgspec import structs
 from postroom.base.formatting import first_line, moment, payload, payload_fields, span
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
 from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
 from postroom.operate.events.words import state_of, word
@@ -94,7 +95,7 @@ def _page(story: EventStory) -> str:
 
 def _attempt(attempt: RecordedAttempt) -> list[str]:
     release = f", release {attempt.release}" if attempt.release else ""
-    is_suspension = attempt.outcome == "consumed" and attempt.step and not attempt.queue.endswith(STEPS_SUFFIX)
+    is_suspension = attempt.outcome == "consumed" and attempt.step and role_of(attempt.queue) is not QueueRole.STEPS
     outcome = "suspended" if is_suspension else word(attempt.outcome)
     if attempt.step:
         outcome += f" at step {attempt.step}"

@@ -10,14 +10,13 @@ from msgspec import UNSET, UnsetType, structs
 
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.annotations import name_after, signature, type_hint
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.values import may_contain_sets, with_sorted_sets
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extend import (
     AssignQueue,
     Queue,
     QueueOptions,
-    assign_queue,
     current_attempt,
     declares,
     find_queue,
@@ -154,7 +153,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         def definition() -> Definition:
             options = self.in_seconds()
             kept = DEFAULT_RETENTION if options.keep_results is None else options.keep_results
-            steps = find_queue(name + STEPS_SUFFIX)
+            steps = find_queue(steps_queue(name))
             return Definition(job, steps, rules, self.using, kept, options.timeout, is_async, arguments)
 
         def replay(call: Callable[..., Any], run: Any, event: Any) -> Any:
@@ -174,10 +173,10 @@ class DeclareFlow(AssignQueue, frozen=True):
         worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
         worker.is_job = True
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
-        assignment = declaration.assignment_for(worker, ("flows",), (name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
+        assignment = declaration.assignment_for(worker, ("flows",), (steps_queue(name), signals_queue(name)))
         is_periodic = assignment.schedule is not None and arguments.by_name
         job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
-        register(structs.replace(assignment, calls=job))
+        register(structs.replace(assignment, calls=job, role=QueueRole.FLOW))
         _declare_steps(self, name, is_async, definition)
         _declare_signals(self, name)
         add_methods(job)
@@ -276,11 +275,11 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
 
     if queue.fair_by is not None:
         limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
-    of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, StepPayload, **limits)
+    of_steps: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
     worker: Any = run_async_step if is_async else run_step
     worker.is_job = True
-    for_steps._register(worker, extensions=("flows",))
+    for_steps._register(worker, extensions=("flows",), role=QueueRole.STEPS)
 
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:
@@ -288,9 +287,11 @@ def _declare_signals(given: DeclareFlow, name: str) -> None:
     max_bytes = find_queue(name).max_bytes
     # With the field's name, consumers would also order the signals that are published without a key.
     of_signals: Queue[Any] = Queue(
-        name + SIGNALS_SUFFIX, Signal, order_by=lambda signal: signal.flow, max_bytes=max_bytes
+        signals_queue(name), Signal, order_by=lambda signal: signal.flow, max_bytes=max_bytes
     )
 
-    @assign_queue(of_signals, concurrency=given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS))
     def receive_signal(event: Signal) -> None:
         signals.receive(name, current_attempt().messages[0], event)
+
+    concurrency = given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS)
+    AssignQueue(of_signals, concurrency=concurrency)._register(receive_signal, role=QueueRole.SIGNALS)

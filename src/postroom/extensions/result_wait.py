@@ -16,12 +16,11 @@ from typing import Any, Final
 
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
 from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.values import ValueType
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
-from postroom.extend import Route, broker, current, find_assignment, running, uncommitted
+from postroom.extend import Route, broker, current, find_assignment, owning_queue, running, uncommitted
 
 from .flows.signals import has_flow
 from .locate import EventFacts, in_history, locate
@@ -178,7 +177,7 @@ class ResultWait:
         return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's workers have run"
 
     def _refuse_own_queue(self) -> None:
-        if (attempt := running.get()) is not None and attempt.queue in (self._queue, self._queue + STEPS_SUFFIX):
+        if (attempt := running.get()) is not None and self._queue in (attempt.queue, owning_queue(attempt.queue)):
             raise PostroomError(
                 f"a worker of queue {attempt.queue!r} cannot wait for {self._what}, which may need that worker: "
                 "call the function directly, give the job another queue, or use the steps of a flow"

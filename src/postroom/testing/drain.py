@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.base.policy.key_rules import TENANT, Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.memory_lines import QueuedEvent
 from postroom.brokers.session import Delivery
@@ -21,10 +21,11 @@ from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
 from postroom.core.executor.protocol import Failed, QueueDeclaration
 from postroom.core.executor.runner import QueueRunner
-from postroom.core.history.recorder import Recorder
+from postroom.core.history.recorder import Kept, Recorder
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
+from postroom.core.queues.roles import role_of
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.worker_loop import current_loop
@@ -95,7 +96,7 @@ class Drain(InlineConsumer):
         from postroom.extensions.flows.messages import TIMER_PREFIX  # a test without flows imports none of them
 
         for name in self.broker.queues():
-            if name.endswith(SIGNALS_SUFFIX):
+            if role_of(name) is QueueRole.SIGNALS:
                 with self.broker.lock:
                     queue = self.broker.queue(name)
                     for events in (queue.ready, queue.delayed):
@@ -193,7 +194,8 @@ class _SilentLog(Log):
 
     def __init__(self, broker: MemoryBroker) -> None:
         super().__init__()
-        self._history = self._recorder = Recorder(store_of(broker), {}, "", has_thread=False)
+        kept = {name: Kept(role=assignment.role) for name, assignment in registry.assignments().items()}
+        self._history = self._recorder = Recorder(store_of(broker), kept, "", has_thread=False)
 
     def write_history(self) -> None:
         self._recorder.close(0.0)

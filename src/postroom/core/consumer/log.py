@@ -18,7 +18,7 @@ from postroom.base.policy.verdict import Ack, Bury, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.printable import json_line, safe
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole, role_by_name
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
@@ -57,12 +57,14 @@ class Log:
         self._tracebacks: OrderedDict[tuple[str, int], float] = OrderedDict()  # when each kind was last written
         self._history: Recorder | None = None
         self._suspended: Delivery | None = None  # the latest event whose flow has only begun to wait
+        self._roles: dict[str, QueueRole | None] = {}
         self._thread_hazards: set[str] = set()
 
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
         """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
         reload, updates the queues' options and the release."""
-        kept = {queue.name: Kept(queue.search_by, queue.keep_details) for queue in queues}
+        kept = {queue.name: Kept(queue.search_by, queue.keep_details, queue.role) for queue in queues}
+        self._roles |= {queue.name: queue.role for queue in queues}
         self.metrics.release = declared.release
         if self._history is not None:
             self._history.queues, self._history.release = {**self._history.queues, **kept}, declared.release
@@ -115,7 +117,8 @@ class Log:
         if is_done and not report.caught:
             if h.STEP_OPTIONS in event.message.headers:  # In its own queue, the job has succeeded like any other.
                 return
-            if report.step and not report.ending and not event.queue.endswith(STEPS_SUFFIX):
+            role = self._roles.get(event.queue) or role_by_name(event.queue)
+            if report.step and not report.ending and role is not QueueRole.STEPS:
                 self._suspended = event
         if report.ending == "done":
             self.metrics.flow_ended(event.queue, report.failed_steps)

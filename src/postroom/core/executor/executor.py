@@ -333,6 +333,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
             for name, job in assignment.jobs.items()
         },
         is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),
+        role=assignment.role,
     )
 
 

@@ -26,6 +26,7 @@ from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.base.wire.event import Progress
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
@@ -95,6 +96,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     jobs: dict[str, JobDeclaration] | None = None
     is_job: bool = False
     tick_headers: Headers = msgspec.field(default_factory=dict)
+    role: QueueRole | None = None  # None from an executor of release 0.5 or earlier
 
     @property
     def ordered(self) -> bool:

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole, role_by_name
 from postroom.base.wire.message import new_id
 from postroom.base.wire.steps import StepReport, base_name
 from postroom.brokers.segments import GapRow, Segment
@@ -45,10 +45,11 @@ MAX_LOGGING: Final = 2000  # running events whose log lines are kept
 
 
 class Kept(Struct, frozen=True):
-    """A queue's ``search_by`` and ``keep_details``."""
+    """A queue's ``search_by``, its ``keep_details`` and its role, if that is known."""
 
     search_by: tuple[str, ...] = ()
     details: bool = False
+    role: QueueRole | None = None
 
 
 _NOTHING: Final = Kept()
@@ -111,7 +112,7 @@ class Recorder:
                 attempt.attempt += h.number(headers, h.ATTEMPTS)
                 attempt.name = h.name_of(headers)
                 attempt.parent_queue, attempt.parent_id = h.parent_of(headers)
-                if h.STEP in headers and queue.endswith(STEPS_SUFFIX):
+                if h.STEP in headers and (kept.role or role_by_name(queue)) is QueueRole.STEPS:
                     attempt.step = base_name(h.checkpoint_of(headers))
             if error:
                 attempt.final = final

@@ -16,6 +16,7 @@ from postroom.base.system.annotations import signature, type_hint, without_metad
 from postroom.base.system.durations import Duration, in_seconds
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
@@ -111,6 +112,7 @@ class Assignment(Struct, frozen=True):
     companions: tuple[str, ...] = ()
     jobs: "Mapping[str, Assignment]" = {}
     calls: Calls | None = None
+    role: QueueRole = QueueRole.JOB
 
     @property
     def queue(self) -> Queue[Any]:
@@ -236,10 +238,16 @@ class AssignQueue(_OtherOptions, frozen=True):
                 values[name] = tuple(map(in_seconds, values[name]))
         return Options(**values)
 
-    def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
+    def _register(
+        self,
+        target: W,
+        extensions: tuple[str, ...] = (),
+        companions: tuple[str, ...] = (),
+        role: QueueRole = QueueRole.JOB,
+    ) -> W:
         if isinstance(self.queue, Queue | str):
             try:
-                register(self.assignment_for(target, extensions, companions))
+                register(structs.replace(self.assignment_for(target, extensions, companions), role=role))
             except DeclarationError as error:
                 refuse_declaration(error)
         return target

@@ -10,9 +10,9 @@ from msgspec import Struct
 from postroom.base.formatting import clipped
 from postroom.base.text.printable import safe
 from postroom.base.wire.encryption import masked_json
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.reserved_names import BEAT_PREFIX
-from postroom.extend import current
+from postroom.extend import owning_queue, role_of
 
 MAX_LENGTH: Final = 300
 """Characters of the arguments in a list."""
@@ -40,7 +40,7 @@ def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
     """Describes the event with this name and body, which may be truncated or missing. Without the permission
     ``payloads``, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
     text = masked_json(body or b"")[: 4 * MAX_LENGTH].decode(errors="replace").strip()
-    fields, owner = _fields(text), shown_queue(queue)
+    fields, owner = _fields(text), owning_queue(queue)
     kind = fields.get("type", "").strip('"') if owner != queue else ""
     task = fields.get("task", "").strip('"')
     if kind == "call":
@@ -54,18 +54,10 @@ def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
     else:
         arguments = [text]
     if owner != queue:
-        name = f"{owner}: {name or ('step' if queue.endswith(STEPS_SUFFIX) else 'signal')}"
+        unnamed = "step" if role_of(queue) is QueueRole.STEPS else "signal"
+        name = f"{owner}: {name or unnamed}"
     written = clipped(safe(", ".join(arguments)), MAX_LENGTH) if payloads and text else None
     return Call(safe(name or queue.removeprefix(BEAT_PREFIX)), written, owner)
-
-
-def shown_queue(queue: str) -> str:
-    """Returns the flow's queue for the queue of its steps or signals, and any other queue unchanged."""
-    if not queue.endswith((STEPS_SUFFIX, SIGNALS_SUFFIX)):
-        return queue
-    flow, declared = queue.rpartition(".")[0], current().registry.queues
-    is_users_own = queue in declared and not {flow + STEPS_SUFFIX, flow + SIGNALS_SUFFIX} <= declared.keys()
-    return queue if is_users_own else flow
 
 
 def _arguments(fields: dict[str, str]) -> list[str]:

@@ -13,10 +13,11 @@ from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import Running, WorkerReport
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
+from postroom.extend import owning_queue
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL_QUEUES, AttemptCounts, MetricsReader
 
-from .calls import call_of, shown_queue
+from .calls import call_of
 from .groups import group_queues
 from .page import answer, may_change, may_see_payloads, page
 from .releases import outcome_numbers
@@ -98,7 +99,7 @@ def _consumer(name: str, reports: list[WorkerReport]) -> dict[str, Any]:
     else:
         level, status = ("running", "active") if running or rate >= BUSY_RATE else ("neutral", "idle")
     busiest = sorted(reports, key=lambda each: (-each.done, each.queue))
-    queues = list(dict.fromkeys(shown_queue(report.queue) for report in busiest))
+    queues = list(dict.fromkeys(owning_queue(report.queue) for report in busiest))
     process, _, host = name.rpartition(" on ")  # such as "consumer mails (pid 7) on web-1"
     return {
         "name": name,

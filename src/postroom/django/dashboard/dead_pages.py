@@ -13,6 +13,7 @@ from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
+from postroom.extend import owning_queue
 from postroom.operate.events.dead import (
     LetterGroup,
     choose_dead_letters,
@@ -21,7 +22,7 @@ from postroom.operate.events.dead import (
     requeue_dead_letters,
 )
 
-from .calls import Call, call_of, shown_queue
+from .calls import Call, call_of
 from .events import error_text, whole_letter
 from .page import answer, may_see_payloads, page, record, shown
 from .search import anywhere, search_url
@@ -76,7 +77,7 @@ def _dead_numbers(queue: str | None = None) -> dict[str, int]:
     snapshot = watch().snapshot.get()
     if snapshot.away:
         raise PostroomError(snapshot.away)
-    states = [state for state in snapshot.listing.queues if queue in (None, state.queue, shown_queue(state.queue))]
+    states = [state for state in snapshot.listing.queues if queue in (None, state.queue, owning_queue(state.queue))]
     return {state.queue: state.figures.dead for state in states if state.figures}
 
 

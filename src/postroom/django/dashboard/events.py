@@ -12,8 +12,9 @@ from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
+from postroom.extend import role_of
 from postroom.operate.events.dead import dead_letter_details, is_editable
 from postroom.operate.events.search import SearchHit
 from postroom.operate.events.words import state_of
@@ -35,7 +36,7 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
     row = {
         name: getattr(hit, name) for name in ("queue", "id", "state", "at", "attempt", "seconds", "host", "timer_of")
     }
-    is_step = hit.queue.endswith(STEPS_SUFFIX)
+    is_step = role_of(hit.queue) is QueueRole.STEPS
     row["word"] = state_of(hit)
     row["time_label"] = "failed" if hit.state == "dead" else hit.time_label
     row["call"] = call_of(hit.queue, hit.name or (hit.step if is_step else ""), hit.body, payloads)

@@ -4,7 +4,8 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from postroom.operate.events.flows import flow_queue_of_signals, steps_queue_of_flow
+from postroom.base.wire.flow_queues import steps_queue
+from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL_QUEUES, Interval
 
@@ -42,8 +43,8 @@ def group_queues(queues: Sequence[ListedQueue]) -> dict[str, QueueGroup]:
     groups = {state.queue: QueueGroup([state]) for state in queues}
     for state in queues:
         flow = flow_queue_of_signals(state.queue)
-        if flow in groups and steps_queue_of_flow(flow) in groups:
-            groups[flow].parts.extend(groups.pop(steps_queue_of_flow(flow)).parts + groups.pop(state.queue).parts)
+        if flow in groups and steps_queue(flow) in groups:
+            groups[flow].parts.extend(groups.pop(steps_queue(flow)).parts + groups.pop(state.queue).parts)
     return groups
 
 

@@ -8,7 +8,7 @@ from django.urls import reverse
 from msgspec import Struct
 
 from postroom.base.formatting import UNKNOWN, count
-from postroom.operate.events.flows import steps_queue_of_flow
+from postroom.base.wire.flow_queues import steps_queue
 from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
 from postroom.operate.health.listing import ListedQueue, running_count
 from postroom.operate.health.metrics import AttemptCounts
@@ -59,7 +59,7 @@ def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, sl
         text = UNKNOWN if None in parts.values() else sign + count(sum(filter(None, parts.values())))
         # The lists of a flow include its steps, but not its signals.
         largest = max(parts, key=lambda each: parts[each] or 0) if group else ""
-        queue = group.name if group and largest == steps_queue_of_flow(group.name) else largest
+        queue = group.name if group and largest == steps_queue(group.name) else largest
         address = links.to("dead", queue=queue) if state == "dead" else links.to("search", queue=queue, state=state)
         return number(name, text, address, level)
 

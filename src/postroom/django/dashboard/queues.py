@@ -10,9 +10,9 @@ from postroom.base.formatting import counted, span
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
-from postroom.extend import Broker
+from postroom.extend import Broker, has_flows
 from postroom.operate.events.cancel import purge_queue
-from postroom.operate.events.flows import flow_queue_of_signals, steps_queue_of_flow
+from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.queue_names import require_queue
@@ -69,7 +69,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "silenced": snapshot.listing.silenced,
         **consumer_rows(group.parts, history, group.queues),
         **running_events(group.parts, request.user, MAX_RUNNING),
-        "has_flow": steps_queue_of_flow(queue) in states,
+        "has_flow": has_flows(queue, states),
         "flow_queue": flow_queue_of_signals(queue) if flow_queue_of_signals(queue) in states else "",
         "at": snapshot.at,
     }

@@ -7,8 +7,8 @@ from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import BACKLOGS, Problem
+from postroom.extend import owning_queue
 
-from .calls import shown_queue
 from .page import may_change
 from .watch import Snapshot
 
@@ -82,7 +82,7 @@ def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]
 def _has_nothing_to_retry(queue: str, snapshot: Snapshot) -> bool:
     """Returns whether a queue is known to have no retrying or dead events, as when a flow catches its failures."""
     for state in snapshot.listing.queues:
-        if state.queue.startswith(queue) and queue in (state.queue, shown_queue(state.queue)):
+        if state.queue.startswith(queue) and queue in (state.queue, owning_queue(state.queue)):
             delayed = snapshot.delayed.get(state.queue)
             if delayed is None or delayed.retrying or delayed.unread or state.figures_or_empty.dead:
                 return False

@@ -18,7 +18,7 @@ from postroom.base.formatting import counted
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
-from postroom.extend import current
+from postroom.extend import current, owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies, apply_action, select_events
 from postroom.operate.events.contents import FINGERPRINT_SIZE
 from postroom.operate.events.search import (
@@ -32,7 +32,7 @@ from postroom.operate.events.search import (
 from postroom.operate.events.words import state_of
 from postroom.operate.queue_names import known_queues, require_queue
 
-from .calls import call_of, shown_queue
+from .calls import call_of
 from .events import hit_rows
 from .page import answer, may_change, may_see_payloads, page, record
 from .watch import watch
@@ -110,7 +110,7 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
     context = {
         "given": given,
         "state": state,
-        "queues": sorted({*map(shown_queue, known_queues(broker)), query.queue} - {""}),
+        "queues": sorted({*map(owning_queue, known_queues(broker)), query.queue} - {""}),
         **_suggestions(query, found),
         "is_narrowed": bool(query.text or query.queue or query.name or state),
         "outcomes": ATTEMPT_OUTCOMES,
@@ -211,7 +211,7 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
         return is_picked and hit.queue in allowed and _is_in(state, hit)
 
     selection = select_events(broker, name, query, len(picked) or MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, only)
-    by_queue = Counter(shown_queue(queue) for queue, marks in selection.marks.items() for _ in marks)
+    by_queue = Counter(owning_queue(queue) for queue, marks in selection.marks.items() for _ in marks)
     context = {
         "section": "search",
         "verb": name.capitalize(),

@@ -7,8 +7,9 @@ from django.utils.html import format_html
 
 from postroom.base import formatting
 from postroom.base.text.printable import safe
-from postroom.django.dashboard.calls import Call, shown_queue
+from postroom.django.dashboard.calls import Call
 from postroom.django.scripts import on_this_site
+from postroom.extend import owning_queue
 from postroom.operate.events.words import word
 
 register = template.Library()
@@ -28,7 +29,7 @@ def call(its: Call) -> str:
 @register.filter
 def subject(name: str) -> str:
     """Writes the subject of a problem. A flow's internal queue reads like ``orders (steps)``."""
-    flow = shown_queue(name)
+    flow = owning_queue(name)
     return name if flow == name else f"{flow} ({name.rpartition('.')[2]})"
 
 

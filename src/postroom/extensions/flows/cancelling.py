@@ -14,11 +14,11 @@ from typing import Final
 
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
+from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import step_key_of
 from postroom.errors import BrokerError, SettingsError
-from postroom.extend import Broker, CancelRequest, Ending, current, send_messages
+from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, send_messages
 from postroom.extend import broker as current_broker
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import NOT_ENDED
@@ -48,7 +48,7 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
     outcome = proceed()
     if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
         signal = message_for(Cancellation(event_id, request.running, repeat=True))
-        send_messages(queue + SIGNALS_SUFFIX, [signal], connection=request.connection)
+        send_messages(signals_queue(queue), [signal], connection=request.connection)
     return outcome
 
 
@@ -90,7 +90,7 @@ def fail_step(ending: Ending) -> None:
 
 
 def _is_flow(broker: Broker, queue: str) -> bool:
-    return signals.has_flow(queue) or queue + SIGNALS_SUFFIX in broker.queues()
+    return signals.has_flow(queue) or has_flows(queue, broker.queues())
 
 
 def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> bool:
@@ -106,7 +106,7 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
         if results is None:
             return False
         row = results.one(event_id)
-        return (row is not None and row.state in NOT_ENDED) or queue + SIGNALS_SUFFIX in broker.queues()
+        return (row is not None and row.state in NOT_ENDED) or has_flows(queue, broker.queues())
 
     try:
         return apart(ask, "postroom-cancel", timeout)

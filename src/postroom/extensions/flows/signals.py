@@ -8,7 +8,7 @@ import msgspec
 
 from postroom.base.signals import Retry
 from postroom.base.wire.codec import to_json
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole, signals_queue
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
 from postroom.base.wire.states import CancelOutcome
@@ -23,6 +23,7 @@ from postroom.extend import (
     joins_at_call,
     queue_json_publish,
     refuse_async,
+    role_of,
     sources,
 )
 from postroom.extensions.results.states import ENDED, FlowState, StepState
@@ -121,7 +122,7 @@ def check_name(name: str) -> None:
 
 def has_flow(queue: str) -> bool:
     """Returns whether this process has declared a flow for the queue."""
-    return queue + SIGNALS_SUFFIX in current().registry.assignments
+    return role_of(queue) is QueueRole.FLOW
 
 
 def _signals_of(queue: QueueLike) -> str:
@@ -129,7 +130,7 @@ def _signals_of(queue: QueueLike) -> str:
     name = find_queue(queue).name
     if find_assignment(name) is None or not has_flow(name):
         raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
-    return name + SIGNALS_SUFFIX
+    return signals_queue(name)
 
 
 # In the worker of the queue of signals

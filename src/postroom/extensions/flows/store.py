@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from postroom import extend
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
+from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.step_key import StepKey, item_id
 from postroom.extend import Broker
@@ -50,7 +50,7 @@ class FlowStore:
 
     def __init__(self, queue: str, broker: Broker | None = None, epoch: str = "") -> None:
         self.queue = queue
-        self.signals = queue + SIGNALS_SUFFIX
+        self.signals = signals_queue(queue)
         self.broker = broker or extend.broker()
         self._epoch = epoch
         self._table = table = fenced(results_of(self.broker, queue).table, epoch)
@@ -245,7 +245,7 @@ class FlowStore:
         details = details_in(row.source)
         for queue, children in self._unfinished_children(flow, row, details).items():
             signals = [Cancellation(child, child=True) for child in children]
-            self.publish(queue + SIGNALS_SUFFIX, partial(_messages_for, signals))
+            self.publish(signals_queue(queue), partial(_messages_for, signals))
         abandoned = Abandoned(CANCELLED.error, CANCELLED.text, at=time.time())
         self.results.change_step(flow, step, row.state, StepState.FAILED, msgspec.json.encode(abandoned))
 

@@ -11,7 +11,7 @@ import msgspec
 
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, job_in_id
 from postroom.base.wire.reply import MAX_REPLY_BYTES
 from postroom.base.wire.states import Outcome
@@ -55,8 +55,9 @@ def retention(queue: str, job: str) -> float:
 def kept_for(queue: str) -> bool:
     """Returns whether the queue's worker is a flow or has ``keep_results``. False if the worker is unknown here."""
     assignment = find_assignment(queue)
-    has_flow = find_assignment(queue + STEPS_SUFFIX) is not None
-    return assignment is not None and (assignment.options.keep_results is not None or has_flow)
+    if assignment is None:
+        return False
+    return assignment.role is QueueRole.FLOW or assignment.options.keep_results is not None
 
 
 def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome | None:
@@ -150,7 +151,7 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
 def _skips_duplicates(queue: str, job: str) -> bool:
     """Returns whether a later event with the same id would not run, so that discarding it must keep the result."""
     assignment = assignments()[queue]
-    return assignment.jobs.get(job, assignment).options.once or queue + STEPS_SUFFIX in assignments()
+    return assignment.jobs.get(job, assignment).options.once or assignment.role is QueueRole.FLOW
 
 
 def check_table(queue: str) -> None:

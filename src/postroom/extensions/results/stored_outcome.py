@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.states import Outcome
 from postroom.extend import find_assignment
 
@@ -29,7 +29,8 @@ class StoredOutcome(Struct, frozen=True):
 
 def outcome_in(queue: str, row: Row) -> StoredOutcome | None:
     """Decodes an event's own row. Returns None if the row belongs to no job and no flow."""
-    kind = kind_of(queue, row, is_declared_flow=find_assignment(queue + SIGNALS_SUFFIX) is not None)
+    assignment = find_assignment(queue)
+    kind = kind_of(queue, row, is_declared_flow=assignment is not None and assignment.role is QueueRole.FLOW)
     if kind is RowKind.FLOW:
         return _of_flow(row)
     return _of_job(row) if kind is RowKind.RESULT else None

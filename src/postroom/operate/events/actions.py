@@ -11,12 +11,12 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
 from postroom.brokers.questions import Unconfirmed
+from postroom.core.queues.roles import has_flows
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.searched_rows import kept_rows
 from postroom.operate.queue_names import known_queues
@@ -120,10 +120,10 @@ def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
     """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows are cancelled
     one by one, because they need more than the deletion of an event."""
-    has_flows = queue + SIGNALS_SUFFIX in known_queues(broker)
-    number = 0 if has_flows else cancel_waiting_events(broker, queue, partial(_is_marked, queue, marks))
+    with_flows = has_flows(queue, known_queues(broker))
+    number = 0 if with_flows else cancel_waiting_events(broker, queue, partial(_is_marked, queue, marks))
     if number < len(marks):
-        for event_id in _waiting(broker, queue, marks, has_flows):
+        for event_id in _waiting(broker, queue, marks, with_flows):
             with suppress(Unconfirmed):
                 number += cancel_waiting_event(broker, queue, event_id) is not CancelOutcome.TOO_LATE
     return number
@@ -137,7 +137,7 @@ def _is_marked(queue: str, marks: Collection[bytes], message: Message) -> bool:
     return mark(queue, message) in marks
 
 
-def _waiting(broker: Broker, queue: str, marks: Collection[bytes], has_flows: bool) -> list[str]:
+def _waiting(broker: Broker, queue: str, marks: Collection[bytes], with_flows: bool) -> list[str]:
     """Returns the ids of the flows and the waiting events that have these fingerprints."""
     ids: dict[str, None] = {}
 
@@ -147,7 +147,7 @@ def _waiting(broker: Broker, queue: str, marks: Collection[bytes], has_flows: bo
         return len(ids) >= len(marks)
 
     browse = partial(broker.browse, queue, visit=visit)
-    if has_flows and (stored := results_beside(broker, queue)):
+    if with_flows and (stored := results_beside(broker, queue)):
         ids |= dict.fromkeys(each.event for each in kept_rows(stored.table, queue) if flow_mark(each) in marks)
     for state in (EventState.DELAYED, EventState.READY):
         if len(ids) < len(marks):

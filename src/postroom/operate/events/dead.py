@@ -16,7 +16,7 @@ from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse_exactly
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -250,8 +250,8 @@ def error_group_id(reason: str, name: str = "", step: str = "") -> str:
 def is_editable(queue: str, letter: Message) -> bool:
     """Returns whether a dead letter's payload may be replaced. That of a flow, a step or a signal may not: the new
     event would have a new id, so a flow would repeat its finished steps, or never get the result."""
-    flow = queue.removesuffix(STEPS_SUFFIX).removesuffix(SIGNALS_SUFFIX)
-    return h.STEP not in letter.headers and registry.find_assignment(flow + SIGNALS_SUFFIX) is None
+    assignment = registry.find_assignment(queue)
+    return h.STEP not in letter.headers and (assignment is None or assignment.role is QueueRole.JOB)
 
 
 def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: str) -> str:

@@ -16,7 +16,6 @@ from postroom.base.databases.tables import MissingTables
 from postroom.base.formatting import counted
 from postroom.base.policy.report import complete
 from postroom.base.text.matching import Value
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import CancelOutcome, EventState
@@ -26,6 +25,7 @@ from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of
 from postroom.core.publish.cancel import cancel
+from postroom.core.queues import roles
 from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.core.relay.sources import Source, sources
 from postroom.core.runtime.erasure import Erasure
@@ -78,7 +78,7 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
             if broker.counts_exactly and not (figures.ready or figures.in_hand or figures.delayed or figures.dead):
                 continue
             with erasure.place(f"The queue {queue}"):
-                stores.queue(queue, figures, any_delayed, queue + SIGNALS_SUFFIX in all_figures)
+                stores.queue(queue, figures, any_delayed, roles.has_flows(queue, all_figures))
         elif not isinstance(figures, MissingQueue):
             erasure.left.append(f"The queue {queue} could not be searched: {figures}")
     extensions = current().extensions

@@ -8,6 +8,7 @@ from postroom.base.system.annotations import signature, type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
 from postroom.base.wire.secret import MASK, attributes_of, secrets_in
 from postroom.core.queues import registry
@@ -28,7 +29,7 @@ class ArgumentFilter:
         assignment = registry.find_assignment(queue.name)
         if assignment is not None:
             assignment = assignment.jobs.get(queue.job, assignment)
-        self.is_flow = assignment is not None and "flows" in assignment.extensions
+        self.is_flow = assignment is not None and assignment.role is QueueRole.FLOW
         function = None if assignment is None else getattr(assignment.target, "function", None)
         parameters = [] if function is None else list(signature(function).parameters.values())
         if self.is_flow:

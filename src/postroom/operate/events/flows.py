@@ -11,12 +11,13 @@ from postroom.base.formatting import first_line, moment
 from postroom.base.policy.error_groups import failed_step, in_step, raised
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
+from postroom.core.queues.roles import owning_queue, role_of
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
@@ -171,14 +172,9 @@ def count_flows(
     }
 
 
-def steps_queue_of_flow(queue: str) -> str:
-    """Returns the name of the queue that runs the parallel steps of this queue's flow."""
-    return queue + STEPS_SUFFIX
-
-
 def flow_queue_of_signals(queue: str) -> str:
     """Returns the name of the flow's queue if this is its queue of signals, and otherwise an empty string."""
-    return queue.removesuffix(SIGNALS_SUFFIX) if queue.endswith(SIGNALS_SUFFIX) else ""
+    return owning_queue(queue) if role_of(queue) is QueueRole.SIGNALS else ""
 
 
 def timed_flow(queue: str, message: Message) -> str:

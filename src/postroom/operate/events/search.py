@@ -18,7 +18,7 @@ from postroom.base.formatting import counted, moment
 from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.message import Headers, Message, created
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState, Outcome
@@ -27,6 +27,7 @@ from postroom.brokers.interface.inspection import MAX_PEEKED, Browsed, Figures, 
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
+from postroom.core.queues.roles import has_flows, role_of
 from postroom.errors import PostroomError
 from postroom.extensions.flows.searching import in_kept, starting_event
 from postroom.extensions.results.results import results_beside
@@ -142,12 +143,12 @@ def search_events(
     every hit, and says whether it counts. Raises BrokerError if the broker is unavailable."""
     until, names = time.monotonic() + seconds, known_queues(broker)
     queues = [query.queue] if query.queue else names
-    if query.queue + SIGNALS_SUFFIX in names and query.queue + STEPS_SUFFIX in names and not query.event:
-        queues.append(query.queue + STEPS_SUFFIX)  # a flow's parallel steps are a part of it
+    if has_flows(query.queue, names) and steps_queue(query.queue) in names and not query.event:
+        queues.append(steps_queue(query.queue))  # a flow's parallel steps are a part of it
     run = _Search(broker, query, queues, limit, until, keep)
     if not queues and not broker.lists_queues:
         run.result.gaps.append("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
-    of_flows = [queue for queue in queues if queue + SIGNALS_SUFFIX in names]
+    of_flows = [queue for queue in queues if has_flows(queue, names)]
     if "flow" in query.states and not query.parent:
         run.flows(of_flows)
     if not {EventState.READY, EventState.DELAYED, EventState.RUNNING, EventState.DEAD}.isdisjoint(query.states):
@@ -477,7 +478,7 @@ class _Search:
         if has_older:
             gap += f" The latest {RECENT:,} attempts were searched in full."
         indexed = {queue.name for queue in registry.queues() if queue.search_by}
-        own = [queue for queue in self._queues if not queue.endswith((SIGNALS_SUFFIX, STEPS_SUFFIX))]
+        own = [queue for queue in self._queues if not role_of(queue).accompanies_flow]
         if registry.queues() and (lacking := [queue for queue in own if queue not in indexed]):
             gap += f" No field is named for {_listed(lacking)}."
         self.result.gaps.append(gap)

@@ -4,8 +4,9 @@ have names of their own."""
 from typing import TYPE_CHECKING, Final
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.states import EventState
+from postroom.core.queues.roles import role_of
 
 from .retries import is_retry
 
@@ -38,6 +39,6 @@ def state_of(hit: "SearchHit") -> str:
             return "sleeping"
     if hit.detail in ("consumed", "failed") and hit.ending:  # a flow may end by catching the failure of a step
         return word(hit.ending)
-    if hit.detail == "consumed" and hit.step and not hit.queue.endswith(STEPS_SUFFIX):
+    if hit.detail == "consumed" and hit.step and role_of(hit.queue) is not QueueRole.STEPS:
         return "suspended"  # the flow has only begun to sleep or wait
     return word(hit.detail or hit.state)

@@ -25,7 +25,7 @@ from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
-from postroom.base.wire.flow_queues import STEPS_SUFFIX
+from postroom.base.wire.flow_queues import steps_queue
 from postroom.brokers.base import Broker
 from postroom.operate.health.check_texts import list_failures
 from postroom.operate.health.listing import ListedQueue
@@ -102,7 +102,7 @@ def caught_steps(queue: str, past: Past, others: Sequence[Problem]) -> Iterator[
     The share of failed attempts misses that in a flow with many steps."""
     found = failing_step(past.ended_flows(queue))
     if found is None or any(
-        each.queue in (queue, queue + STEPS_SUFFIX) and each.state in OF_FAILURES for each in others
+        each.queue in (queue, steps_queue(queue)) and each.state in OF_FAILURES for each in others
     ):
         return
     step, failed, ended = found

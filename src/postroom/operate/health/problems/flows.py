@@ -10,11 +10,10 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
-from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.brokers.base import Broker
+from postroom.core.queues.roles import has_flows
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import NOTIFIED, stored_in
-from postroom.extensions.flows.signals import has_flow
 from postroom.extensions.results.flow_rows import FlowRows, flow_rows_beside
 from postroom.extensions.results.states import FlowState
 
@@ -25,7 +24,7 @@ MAX_READ: Final = 2000
 def waiting_too_long(broker: Broker, queues: Collection[str]) -> list[Problem]:
     """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
     Raises PostroomError."""
-    with_flows = [queue for queue in queues if has_flow(queue) or queue + SIGNALS_SUFFIX in queues]
+    with_flows = [queue for queue in queues if has_flows(queue, queues)]
     tables = {queue: flow_rows_beside(broker, queue) for queue in with_flows}
     return [problem for queue, stored in tables.items() if stored for problem in _of_queue(queue, stored)]
 
