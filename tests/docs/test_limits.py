@@ -51,6 +51,8 @@ def expected() -> dict[str, list[float]]:
         "a kept result": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "an attempt's output": of("extensions.output.writer", "MAX_OUTPUT_BYTES", unit=MB),
         "a schedule's name": of("extensions.schedules.schedules", "MAX_NAME_LENGTH"),
+        "a cron expression": of("base.schedules.schedule_times", "MAX_CRON_LENGTH"),
+        "a time zone's name": of("base.schedules.schedule_times", "MAX_ZONE_LENGTH"),
         "a reply": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "pending requests": of("brokers.pending", "MAX_PENDING"),
         "a step's result": [],

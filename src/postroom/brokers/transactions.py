@@ -21,6 +21,9 @@ class Transactions(Protocol):
         if the messages belong in the outbox, because this is another database, the current role may not write the
         broker's tables, or events of such a role wait there."""
 
+    def results_table(self) -> str:
+        """Returns the name of the table ``results`` for a transaction in which ``insert`` has succeeded."""
+
     def cancel(
         self, place: "ConnectionTarget", execute: "Execute", queue: str, event_id: str, running: bool
     ) -> int | None:

@@ -211,7 +211,8 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
                 place = ConnectionTarget.of(connection.connection)
                 if (alias, place) not in _without_leftovers and _publish_leftovers(alias, place):
                     _without_leftovers.add((alias, place))
-            yield Transaction(place, dialect, execute, partial(database_broker.transactions_for, alias, place))
+            broker = partial(database_broker.transactions_for, alias, place)
+            yield Transaction(place, dialect, execute, broker, is_default_database=alias == DEFAULT_DB_ALIAS)
     except DatabaseError as error:
         if not _may_have_outbox(alias):
             raise OutboxError(

@@ -7,6 +7,7 @@ earlier entry is the outer one: so a result is stored before ``once`` commits, a
 from typing import Final
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.extend import Builtin
 
 CATALOG: Final = (
@@ -17,5 +18,6 @@ CATALOG: Final = (
     Builtin("results", f"{__name__}.results.outcomes:KeptResults"),
     Builtin("flows", f"{__name__}.flows.extension:Flows", header=h.STEP, stores_state=True),
     Builtin("erased_results", f"{__name__}.erased_results:ErasedResults", stores_state=True),
+    Builtin("schedules", f"{__name__}.schedules.write_through:WriteThrough", queue=SCHEDULES),
     Builtin("retention", f"{__name__}.retention:Retention", cleans=True),
 )

@@ -55,6 +55,7 @@ class Outbox:
                 is_here = transaction.dialect.vendor == SQLALCHEMY_VENDORS.get(self._binding.url.get_backend_name())
             if is_here and current().test_relay is None:
                 transaction.before_outbox = partial(self._before_rows, transaction, set())
+                transaction.is_default_database = transaction.core is not None
 
     def _before_rows(self, transaction: Transaction, queues: set[str], queue: str) -> None:
         if not queues:

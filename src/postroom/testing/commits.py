@@ -126,4 +126,5 @@ def _publish(row: Row) -> None:
     if row.meta.cancel:
         cancel_now(broker(), row.queue, row.message.id, row.meta.running)
     else:
-        deliver(row.queue, [row.message], row.meta.due - row.message.published if row.meta.due else 0.0)
+        delay = row.meta.due - row.message.published if row.meta.due else 0.0
+        deliver(row.queue, [row.message], delay, is_forwarded=True)

@@ -15,7 +15,7 @@ from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.core.queues.registry import find_route
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
-from postroom.extensions.schedules.worker import ScheduleEvent
+from postroom.extensions.schedules.changes import ScheduleEvent
 from postroom.operate.health.problems import schedules as schedule_problems
 from testbed.written import whole_lines
 from tests.extensions.conftest import SAAS

@@ -44,7 +44,8 @@ def standard(expression: str) -> str:
         raise DeclarationError(f"cron({expression!r}): write cron({zone[2]!r}, timezone={zone[1]!r})")
     if rest := re.search(r"(?<=\s)[#/].*", expression):
         raise DeclarationError(f"cron({expression!r}): give only the times, without {rest[0]!r}")
-    fields = re.sub(r"\s*,\s*", ",", _FULL_NAME.sub(lambda name: name[0][:3], expression)).split()
+    abbreviated = _FULL_NAME.sub(lambda name: name[0][:3], expression)
+    fields = ",".join(part.strip() for part in abbreviated.split(",")).split()
     first = len(_CYCLES) - len(fields)
     if first not in (0, 1):
         year = "; a year cannot be given" if first < 0 else ""

@@ -12,7 +12,8 @@ An event that has not started ``MISSED_AFTER`` its time is dropped once a later 
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
-from itertools import takewhile
+from functools import cache
+from itertools import islice, pairwise, takewhile
 from typing import Final, Literal
 
 from msgspec import Struct, structs
@@ -21,6 +22,10 @@ from postroom.errors import DeclarationError
 
 Missed = Literal["latest", "all", "none"]
 
+MAX_CRON_LENGTH: Final = 1000
+MAX_ZONE_LENGTH: Final = 64
+MAX_COMPARED_TIMES: Final = 500
+"""Among how many of an expression's times the shortest gap is looked for."""
 MAX_MISSED: Final = 1000
 MISSED_AFTER: Final = 10.0
 """Seconds after which an event that has not started counts as missed."""
@@ -96,6 +101,20 @@ class Schedule(Struct, frozen=True):
         overdue = (now - due).total_seconds() > MISSED_AFTER
         return overdue and self.after(due - timedelta(microseconds=1)) == due and self.after(due) <= now
 
+    def upcoming(self, moment: datetime, count: int) -> list[datetime]:
+        """Returns the first ``count`` times after ``moment``."""
+        return list(islice(self._times(moment), count))
+
+    def has_gap_below(self, seconds: float, now: datetime) -> bool:
+        """Returns whether two of the next times are less than ``seconds`` apart. A change of the clocks does not
+        count, so a daily schedule always has a gap of a day."""
+        if not self.cron:
+            return self.seconds < seconds
+        horizon = now + timedelta(days=9 * 366)  # It includes two leap days.
+        times = islice(structs.replace(self, timezone="UTC")._times(now), MAX_COMPARED_TIMES)
+        pairs = pairwise(takewhile(lambda time: time < horizon, times))
+        return any((later - earlier).total_seconds() < seconds for earlier, later in pairs)
+
     def _times(self, moment: datetime) -> Iterator[datetime]:
         while True:
             moment = self.after(moment)
@@ -124,10 +143,9 @@ def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[
 def cron(expression: str, timezone: "str | tzinfo | None" = None) -> Schedule:
     """Returns a schedule for the option ``every``.
 
-    Args:
-        expression: Minute, hour, day of the month, month and weekday, as in ``"0 7 * * mon"``, or a nickname such as
-            ``"@daily"``. Six fields begin with the second.
-        timezone: A name such as ``"Europe/Berlin"``, or a ``ZoneInfo``. The default is UTC, also in Django.
+    Args: expression: Minute, hour, day of the month, month and weekday, as in ``"0 7 * * mon"``, or a nickname such
+    as ``"@daily"``. Six fields begin with the second. timezone: A name such as ``"Europe/Berlin"`` in any letter
+    case, or a ``ZoneInfo``. The default is UTC, also in Django.
     """
     if timezone is None:
         return Schedule(cron=expression, has_default_zone=True)
@@ -148,29 +166,40 @@ def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> 
     elif isinstance(every, int | float):
         seconds = float(every)
     else:
-        raise DeclarationError(f'every={every!r}: write "30s", "5m", "2h" or "1d", or cron("0 7 * * *")')
+        raise DeclarationError(f'every={every!r:.80}: write "30s", "5m", "2h" or "1d", or cron("0 7 * * *")')
     if not 0.1 <= seconds <= 366 * 86_400:
-        raise DeclarationError(f"every={every!r}: give 0.1 seconds to a year")
+        raise DeclarationError(f"every={every!r:.80}: give 0.1 seconds to a year")
     return Schedule(seconds=seconds, missed=missed)
 
 
-def check_timezone(name: str) -> None:
+def check_timezone(name: str) -> str:
+    """Returns the name of a time zone as the zone database spells it. Raises DeclarationError."""
+    if len(name) > MAX_ZONE_LENGTH:
+        raise DeclarationError(f"the name of a time zone has at most {MAX_ZONE_LENGTH} characters, not {len(name):,}")
     try:
-        zone(name)
+        return str(zone(name))
     except (KeyError, ValueError, OSError):  # ZoneInfoNotFoundError is a KeyError
-        raise DeclarationError(
-            f"there is no time zone {name!r} here: write a name such as 'Europe/Berlin', or install the time zones"
-            " (the package tzdata)"
-        ) from None
+        raise DeclarationError(f"there is no time zone {name!r}: write a name such as 'Europe/Berlin'") from None
 
 
 def zone(name: str) -> tzinfo:
-    """Returns the time zone of this name. UTC works even on a system without time zone files."""
-    if name == "UTC":
+    """Returns the time zone of this name, in any letter case. UTC needs no time zone files."""
+    if name.upper() == "UTC":
         return UTC
     from zoneinfo import ZoneInfo
 
-    return ZoneInfo(name)
+    try:
+        return ZoneInfo(name)
+    except KeyError:
+        return ZoneInfo(_zone_names()[name.lower()])
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    """Returns the names of all time zones by their lower case. It reads many files."""
+    from zoneinfo import available_timezones
+
+    return {name.lower(): name for name in available_timezones()}
 
 
 def _checked(given: Schedule) -> Schedule:
@@ -182,8 +211,13 @@ def _checked(given: Schedule) -> Schedule:
 
     if not isinstance(given.cron, str):
         raise DeclarationError(f'cron({given.cron!r}): write a text such as "0 7 * * mon"')
+    if len(given.cron) > MAX_CRON_LENGTH:
+        raise DeclarationError(
+            f"a cron expression has at most {MAX_CRON_LENGTH:,} characters, not {len(given.cron):,}: use ranges such"
+            ' as "9-17" and steps such as "*/5"'
+        )
     schedule = given if given.seconds else structs.replace(given, cron=standard(given.cron))
-    check_timezone(schedule.timezone)
+    schedule = structs.replace(schedule, timezone=check_timezone(schedule.timezone))
     try:
         schedule.after(datetime.now(UTC))
     except CronSimError as error:

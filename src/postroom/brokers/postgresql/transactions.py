@@ -135,6 +135,9 @@ class Transactions:
         self._publisher.declare(queue)
         return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
 
+    def results_table(self) -> str:
+        return within("postroom.results", self._server.schema)
+
     def cancel(
         self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool
     ) -> int | None:

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from postroom.base.databases.connections import ConnectionTarget, Execute
 from postroom.base.databases.dialect import Dialect
-from postroom.base.databases.tables import OUTBOX
+from postroom.base.databases.tables import OUTBOX, RESULTS
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.transactions import Transactions
 from postroom.core.runtime.runtime import broker as current_broker
@@ -66,6 +66,8 @@ class Transaction(Struct):
     core: Any = None
     """SQLAlchemy's Connection, if the transaction has one."""
     is_async: bool = False
+    is_default_database: bool = False
+    """Whether it is known to be in the database that has the table ``results`` if the broker has none."""
 
 
 def described(queue: str, messages: Sequence[Message]) -> str:
@@ -82,6 +84,7 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
     """Writes the messages in order, directly to the broker's tables if possible, and otherwise to the outbox. Returns
     how many went to the broker. Errors of ``execute`` pass through."""
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
+    extensions = current().extensions
     published = 0
     if messages:
         transaction.written.append(described(queue, messages))
@@ -91,6 +94,8 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
             if wake is not None:
                 transaction.wakes.append(wake)
                 published += len(part)
+                if queue in extensions.by_queue:
+                    extensions.of_queue(queue).on_written(part, transaction, broker.results_table())
                 continue
             broker = None  # what follows must not overtake this part
         values: list[Any] = []
@@ -98,6 +103,8 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
             due = message.published + delay if delay else 0.0
             values += (queue, message.published, _encode(Meta(message.id, message.headers, due)), message.body)
         _insert_rows(transaction, queue, values)
+        if queue in extensions.by_queue and transaction.is_default_database and current_broker().results is None:
+            extensions.of_queue(queue).on_written(part, transaction, RESULTS)
     return published
 
 

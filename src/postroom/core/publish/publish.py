@@ -370,9 +370,11 @@ def publish_now(queue: str, messages: Sequence[Message], delay: float, waited: f
     surrounded(queue, messages, partial(deliver, queue, messages, delay, waited))
 
 
-def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
-    """Publishes the messages and waits for the broker's confirmation. It calls no extension, because they have
-    already seen the events that come from an outbox.
+def deliver(
+    queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0, is_forwarded: bool = False
+) -> None:
+    """Publishes the messages and waits for the broker's confirmation. It calls no ``around_publish``, which has
+    already seen the events that are forwarded from an outbox.
 
     ``waited`` is the part of the timeout that is used up. A tenth of the timeout always remains, and all of it if
     there are several windows. Entries of a stream get the current time as ``published``.
@@ -380,9 +382,12 @@ def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float
     if is_stream(queue):
         now = time.time()
         messages = [Message(each.id, each.body, each.headers, now) for each in messages]
-    target, whole = current().broker_for(messages)
+    runtime = current()
+    target, whole = runtime.broker_for(messages)
     seconds = whole if len(messages) > PUBLISH_WINDOW else max(whole - waited, whole / 10)
     target.publish(queue, messages, delay, seconds)
+    if queue in runtime.extensions.by_queue:
+        runtime.extensions.of_queue(queue).on_published(messages, is_forwarded)
 
 
 def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], None]) -> None:

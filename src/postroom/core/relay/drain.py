@@ -68,7 +68,7 @@ def publish_rows(database: OutboxDatabase, rows: list[Row]) -> tuple[int, Broker
             if cancel:
                 _cancel(part)
             else:
-                deliver(queue, [row.message for row in part], delay)
+                deliver(queue, [row.message for row in part], delay, is_forwarded=True)
         except PublishError as error:
             failed = error
             part = [row for row in part if row.message.id not in error.unpublished]

@@ -127,6 +127,14 @@ class Extension:
         """Returns a context manager that surrounds a publish. It may add headers to the messages."""
         return nullcontext()
 
+    def on_published(self, messages: Sequence[Message], is_forwarded: bool) -> None:
+        """Reacts to events of the ``queue`` of this ``Builtin`` that the broker has confirmed. ``is_forwarded`` says
+        that they come from an outbox. It may be called twice for one event. Raises PublishUnknown."""
+
+    def on_written(self, messages: Sequence[Message], transaction: Any, results_table: str) -> None:
+        """Reacts to events of the ``queue`` of this ``Builtin`` that were written into a ``Transaction``, if its
+        database has the table ``results``. ``results_table`` is the table's name there."""
+
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
         """Wraps a cancellation that needs more than the deletion of the event, which is what ``proceed`` does."""
         return proceed()
@@ -247,6 +255,16 @@ class Extension:
     def schedules(self) -> Sequence[PlannedSchedule]:
         """Returns the schedules that this extension stores. Raises PostroomError."""
         return ()
+
+    def search_schedules(self, text: str, limit: int) -> tuple[Sequence[PlannedSchedule], int]:
+        """Returns those of ``schedules`` whose names contain ``text`` in any letter case, and their number. It may
+        return only the ``limit`` that are broken or due next."""
+        found = [plan for plan in self.schedules() if text.casefold() in (plan.name or plan.queue).casefold()]
+        return found, len(found)
+
+    def find_schedule(self, name: str) -> PlannedSchedule | None:
+        """Returns the one of ``schedules`` that has this name, or None."""
+        return next((plan for plan in self.schedules() if plan.name == name), None)
 
     def troubled_schedules(self) -> Sequence[PlannedSchedule]:
         """Returns those of ``schedules`` that may be late or broken. Health checks call it often."""

@@ -19,6 +19,7 @@ class Builtin(Struct, frozen=True):
     it applies to everything once the application has imported that module. ``stores_state``: it may keep state for
     an event outside the queue, so it takes part in every cancellation and erasure, whatever the worker is. ``app`` is
     a short name for ``module`` in the setting of that name. ``cleans``: every consumer runs its ``cleanups``.
+    Every process that publishes to ``queue`` calls its ``on_published`` and ``on_written``, even a relay.
     """
 
     name: str
@@ -28,6 +29,7 @@ class Builtin(Struct, frozen=True):
     stores_state: bool = False
     app: str | None = None
     cleans: bool = False
+    queue: str | None = None
 
 
 class Extensions:
@@ -49,6 +51,8 @@ class Extensions:
         """The names to select whenever an event is cancelled or erased."""
         self.cleaning = tuple(builtin.name for builtin in catalog if builtin.cleans)
         """The names to select for a cleanup."""
+        self.by_queue = {builtin.queue: builtin for builtin in catalog if builtin.queue is not None}
+        """The built-in extensions that see what is published to a queue."""
         self.installed = list(installed)
         self.integrations = integrations
         self.awaits_startup = False
@@ -90,6 +94,10 @@ class Extensions:
         if names or headers:
             found += [self._load(each) for each in self._catalog if each.name in names or each.header in headers]
         return [each for each in found if getattr(type(each), hook.__name__) is not hook]
+
+    def of_queue(self, queue: str) -> Extension:
+        """Returns the extension of a queue that is in ``by_queue``."""
+        return self._load(self.by_queue[queue])
 
     def interested(
         self,

@@ -12,7 +12,7 @@ from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.extend import Broker, PlannedSchedule
 from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
-from postroom.operate.health.schedule_list import list_schedules, run_schedule_now
+from postroom.operate.health.schedule_list import has_schedule, name_of, run_schedule_now, search_schedules
 
 from .events import error_text
 from .page import answer, may_change, may_see_payloads, page, record, shown
@@ -37,7 +37,7 @@ def run_now(request: HttpRequest, queue: str) -> HttpResponse:
         return _list(request)
     name = request.POST.get("name") or None
     # The permission was checked for this queue, so the schedule must be one of its own.
-    if not any((each.queue, each.name) == (queue, name) for each in list_schedules(watch().broker)):
+    if not has_schedule(queue, name):
         raise Http404(f"queue {queue!r} has no such schedule")
     event = run_schedule_now(name or queue, stored_only=name is not None)
     record(request, "run", queue, f"run the schedule {safe(name or queue)}, as {event}")
@@ -48,26 +48,23 @@ def _list(request: HttpRequest) -> HttpResponse:
     """Lists the schedules whose name contains ``?find``: broken ones first, then by their next run."""
     broker, snapshot = watch().broker, watch().snapshot.get()
     wanted = request.GET.get("find", "").strip()
-    plans = [each for each in list_schedules(broker) if wanted.casefold() in _name(each).casefold()]
-    plans.sort(key=lambda each: (not each.problem, each.next.timestamp() if each.next else float("inf"), _name(each)))
+    plans, total = search_schedules(broker, wanted, MAX_SCHEDULES)
+    ran_in = request.GET.get("queue", "")
+    known_queues = {plan.queue for plan in plans} | {state.queue for state in snapshot.listing.queues}
     paused = {state.queue for state in snapshot.listing.queues if state.figures and state.figures.paused}
     states = (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN)
     context = {
         "live": True,
         "every": REFRESH_INTERVAL,
         "find": wanted,
-        "found": len(plans),
+        "found": total,
         "verdict": "Schedules that need attention",
         **problem_list([each for each in snapshot.problems if each.state in states], snapshot, request.user),
-        "schedules": [_row(each, broker, each.queue in paused, request.user) for each in plans[:MAX_SCHEDULES]],
+        "schedules": [_row(each, broker, each.queue in paused, request.user) for each in plans],
         "ran": request.GET.get("ran", ""),
-        "ran_in": next((each.queue for each in plans if each.queue == request.GET.get("queue")), ""),
+        "ran_in": ran_in if ran_in in known_queues else "",
     }
     return answer(request, "schedules", "Schedules", context)
-
-
-def _name(plan: PlannedSchedule) -> str:
-    return plan.name or plan.queue.removeprefix(BEAT_PREFIX)
 
 
 def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -> dict[str, Any]:
@@ -75,7 +72,7 @@ def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -
     following = plan.next.timestamp() if plan.next else None
     return {
         "plan": plan,
-        "name": _name(plan),
+        "name": name_of(plan),
         "origin": plan.origin or ("Celery beat" if plan.queue.startswith(BEAT_PREFIX) else "code"),
         "problem": plan.problem and shown(plan.problem, may_see_payloads(user, plan.queue)),
         "latest": plan.latest.timestamp() if plan.latest else None,

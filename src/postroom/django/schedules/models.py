@@ -75,7 +75,7 @@ class Schedule(models.Model):
     def clean(self) -> None:
         problems = {}
         try:
-            check_timezone(self.timezone)
+            self.timezone = check_timezone(self.timezone)
         except DeclarationError as error:
             problems["timezone"] = str(error)
         else:

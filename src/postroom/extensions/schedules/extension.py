@@ -11,9 +11,10 @@ from postroom.errors import PostroomError
 from postroom.extend import Extension, Handler, PlannedSchedule, find_queue, queue_json_publish, send_messages
 from postroom.extensions.results.outcomes import check_table
 
+from .changes import ScheduleEvent
 from .publishing import queue_and_event
 from .store import FOR_EVER, ScheduleState, ScheduleStore, StoredSchedule
-from .worker import ScheduleEvent, message_for
+from .worker import message_for
 
 log = logging.getLogger("postroom")
 
@@ -60,7 +61,15 @@ class RunTimeSchedules(Extension):
             self._swept_for, self._swept_at = earliest, now
 
     def schedules(self) -> list[PlannedSchedule]:
-        return [_planned(schedule) for schedule in ScheduleStore().list_all()]
+        return [_planned(schedule) for schedule in ScheduleStore().page()]
+
+    def search_schedules(self, text: str, limit: int) -> tuple[list[PlannedSchedule], int]:
+        found, total = ScheduleStore().search(text, limit)
+        return [_planned(schedule) for schedule in found], total
+
+    def find_schedule(self, name: str) -> PlannedSchedule | None:
+        schedule = ScheduleStore().get(name) if name.isprintable() else None
+        return None if schedule is None else _planned(schedule)
 
     def troubled_schedules(self) -> list[PlannedSchedule]:
         store = ScheduleStore()
@@ -75,7 +84,7 @@ class RunTimeSchedules(Extension):
 def run_now(name: str) -> str:
     schedule = ScheduleStore().get(name)
     if schedule is None:
-        raise PostroomError(f"there is no schedule {name!r}. A consumer must have stored it first")
+        raise PostroomError(f"there is no schedule {name!r}: set it first, and commit if that is in a transaction")
     message = message_for(schedule, new_id())
     send_messages(find_queue(schedule.job).name, [message], outbox=False)
     return message.id

@@ -13,7 +13,7 @@ from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.response import ResponseStruct
 from postroom.base.wire.secret import SET_A_KEY, is_only_mask, secrets_in
 from postroom.base.wire.tick_ids import tick_id
-from postroom.errors import PostroomError, WrongPayload
+from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extend import (
     Queue,
     aqueue_json_publish,
@@ -25,11 +25,13 @@ from postroom.extend import (
 )
 from postroom.extensions.calls.definition import definition_of
 
+from .changes import ScheduleEvent
 from .extension import RunTimeSchedules, run_now
 from .store import ScheduleStore, StoredSchedule
-from .worker import ScheduleEvent, consume, message_for
+from .worker import consume, message_for
 
 MAX_NAME_LENGTH: Final = 80
+MAX_PREVIEW_COUNT: Final = 100
 
 Every = str | float | timedelta | Schedule
 
@@ -62,11 +64,15 @@ class Schedules:
     """Manages the schedules that a program sets at run time, such as one for each user. Create it in a module with
     your jobs, because it declares the queue ``postroom.schedules``, whose consumers enqueue them.
 
-    A change is an event in that queue. So it joins the caller's transaction as ``enqueue`` does, and ``get`` and
-    ``list`` show it once a consumer has stored it. Changes of one name apply in order.
+    A change joins the caller's transaction as ``enqueue`` does. Outside one, every call sees it once it has returned.
+
+    Args:
+        min_interval: The shortest time between two runs that ``set`` and ``preview`` accept, such as ``"15m"``. A
+            cron expression is judged by its next 500 times, as if clocks never changed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, min_interval: str | float | timedelta | None = None) -> None:
+        self._min_interval = None if min_interval is None else _interval(min_interval)
         if SCHEDULES in current().registry.assignments:  # ``find_assignment`` would import the other modules.
             return
         extension = RunTimeSchedules()
@@ -100,10 +106,10 @@ class Schedules:
             connection: As for ``queue_json_publish``.
 
         Raises:
-            DeclarationError: ``every`` or its time zone is invalid.
+            DeclarationError: ``every`` or its time zone is invalid, or it is due more often than ``min_interval``.
             WrongPayload: The arguments do not fit the job.
         """
-        _publish(_set_event(name, job, arguments, every, missed, paused), connection)
+        _publish(_set_event(name, job, arguments, self._times(every, missed), paused), connection)
 
     def pause(self, name: str, *, connection: Any = None) -> None:
         """Stops a schedule until ``resume``. An unknown name is ignored."""
@@ -130,7 +136,7 @@ class Schedules:
         connection: Any = None,
     ) -> None:
         """Does what ``set`` does, from async code."""
-        event = _set_event(name, job, arguments, every, missed, paused)
+        event = _set_event(name, job, arguments, self._times(every, missed), paused)
         await aqueue_json_publish(SCHEDULES, event, connection=connection)
 
     @joins_at_call
@@ -171,16 +177,52 @@ class Schedules:
 
         return await asyncio.to_thread(self.get, name)
 
-    async def alist(self, prefix: str = "") -> list[ScheduleInfo]:
+    def preview(self, every: Every, count: int = 5) -> list[datetime]:
+        """Returns the next times of ``every`` in UTC, at most 100. It stores nothing and does not block.
+
+        Raises:
+            DeclarationError: ``set`` would refuse ``every``.
+        """
+        if not 1 <= count <= MAX_PREVIEW_COUNT:
+            raise PostroomError(f"preview(count={count!r}): give 1 to {MAX_PREVIEW_COUNT}")
+        return self._times(every, "latest").upcoming(datetime.now(UTC), count)
+
+    async def alist(self, prefix: str = "", *, after: str = "", limit: int | None = None) -> list[ScheduleInfo]:
         """Does what ``list`` does, from async code."""
         import asyncio
 
-        return await asyncio.to_thread(self.list, prefix)
+        return await asyncio.to_thread(self.list, prefix, after=after, limit=limit)
 
-    def list(self, prefix: str = "") -> list[ScheduleInfo]:
-        """Returns the schedules whose names begin with ``prefix``, ordered by name."""
+    def list(self, prefix: str = "", *, after: str = "", limit: int | None = None) -> list[ScheduleInfo]:
+        """Returns the schedules whose names begin with ``prefix``, ordered by name.
+
+        Args:
+            after: The last name of the previous page.
+            limit: The size of a page. By default, all schedules are returned.
+        """
         refuse_on_a_loop("schedules.list", "alist")
-        return [_info(schedule) for schedule in ScheduleStore().list_all(prefix and _checked(prefix))]
+        if limit is not None and limit < 1:
+            raise PostroomError(f"list(limit={limit!r}): give at least 1, or None for all schedules")
+        found = ScheduleStore().page(prefix and _checked(prefix), after and _checked(after), limit)
+        return [_info(schedule) for schedule in found]
+
+    def _times(self, every: Every, missed: Missed) -> Schedule:
+        times = schedule_of(every, missed)
+        shortest = self._min_interval
+        if shortest is not None and times.has_gap_below(shortest.seconds, datetime.now(UTC)):
+            raise DeclarationError(f"the schedule {str(times)!r} is due too often: it may run at most {shortest}")
+        return times
+
+
+def _interval(min_interval: str | float | timedelta) -> Schedule:
+    advice = f'min_interval={min_interval!r}: give 0.1 seconds to a year, such as "15m"'
+    try:
+        interval = schedule_of(min_interval, "latest")
+    except DeclarationError:
+        raise DeclarationError(advice) from None
+    if interval.cron:
+        raise DeclarationError(advice)
+    return interval
 
 
 def _publish(event: ScheduleEvent, connection: Any) -> None:
@@ -195,7 +237,7 @@ def _checked(name: str) -> str:
 
 
 def _set_event(
-    name: str, job: Any, arguments: Mapping[str, Any] | None, every: Every, missed: Missed, paused: bool | None
+    name: str, job: Any, arguments: Mapping[str, Any] | None, times: Schedule, paused: bool | None
 ) -> ScheduleEvent:
     definition = definition_of(job)
     if definition is None:
@@ -203,7 +245,6 @@ def _set_event(
     if not isinstance(arguments, Mapping | None):
         raise WrongPayload(f"schedule {name!r} takes a dict of the job's arguments, not {type(arguments).__name__}")
     route = definition.route
-    times = schedule_of(every, missed)
     content = definition.content((), arguments or {})
     if any(map(is_only_mask, secrets_in(route.codec.decode(content.body)))):
         advice = "pass the secret itself" if has_key() else SET_A_KEY

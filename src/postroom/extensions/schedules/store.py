@@ -1,121 +1,152 @@
-"""The schedules in the table ``results``. Each is the own row of an "event" that has its name, and the row's ``at``
-is when a consumer must look at it next. So the index of flows finds those that are due."""
+"""Reads and changes the stored schedules."""
 
+import math
 from collections.abc import Callable
-from datetime import datetime
-from enum import IntEnum
-from typing import Any, Final
+from datetime import UTC, datetime
+from typing import Final
 
 import msgspec
-from msgspec import Struct
 
-from postroom.base.schedules.schedule_times import Schedule
-from postroom.base.wire import headers as h
 from postroom.base.wire.codec import to_json
-from postroom.base.wire.message import Headers, new_id
-from postroom.base.wire.reserved_names import SCHEDULES
-from postroom.extensions.results.results import Row, results
+from postroom.extend import broker, current
+from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleRows, ScheduleState, VersionedRow
 
-FOR_EVER: Final = 1e10  # seconds
+from .changes import Marks, ScheduleEvent, StoredSchedule, changed, marked
+
+__all__ = ["FOR_EVER", "ScheduleState", "ScheduleStore", "StoredSchedule", "Version", "decode_event"]
+
 PAGE_SIZE: Final = 1000
 
-_WITH_PREFIX: Final = f"""
-SELECT event, body FROM results WHERE queue = %s AND event >= %s AND substr(event, 1, %s) = %s
-ORDER BY event LIMIT {PAGE_SIZE}
-"""  # noqa: S608
-_DUE: Final = "SELECT body, at, source FROM results WHERE queue = %s AND step = '' AND state = %s AND at <= %s"
-
-
-class ScheduleState(IntEnum):
-    """The integers are stored, and differ from those of flows and results."""
-
-    ACTIVE = 100
-    STALLED = 101
-    """It is broken or blocked, and is tried again at the row's time."""
-    PAUSED = 102
-
-
-class StoredSchedule(Struct, frozen=True):
-    """``payload`` has this ``version`` of the job's payload, and ``is_call`` if it has arguments by their names.
-    ``next`` is None while the schedule is paused, and ``retry_at`` is set while it is stalled. ``details`` is the
-    call's header ``CALL_DETAILS``."""
-
-    name: str
-    job: str
-    payload: Any
-    version: int
-    is_call: bool
-    times: Schedule
-    next: datetime | None = None
-    latest: datetime | None = None
-    problem: str = ""
-    retry_at: float | None = None
-    details: str = ""
-
-    @property
-    def headers(self) -> Headers:
-        """The headers that say how to read the payload."""
-        headers: Headers = {h.CALL: True} if self.is_call else {}
-        return headers | {h.CALL_DETAILS: self.details} if self.details else headers
-
-
-Version = tuple[float, str]
-"""The time and the source of a row, which a write compares."""
+Version = str
+"""The version of a row, which a write compares."""
 Change = Callable[[StoredSchedule | None], StoredSchedule | None]
 
+decode_event: Final = msgspec.json.Decoder(ScheduleEvent).decode
 _decode: Final = msgspec.json.Decoder(StoredSchedule).decode
+_decode_marks: Final = msgspec.json.Decoder(Marks).decode
 
 
 class ScheduleStore:
-    """Raises BrokerError, and Unsupported if there is no table."""
+    """Raises BrokerError, and Unsupported if there is no table.
+
+    A transaction cannot read, so it only leaves a pending change. Whoever reads or changes that schedule next applies
+    it first."""
 
     def __init__(self) -> None:
-        self._results = results(SCHEDULES)
+        self._rows = ScheduleRows(broker())
 
     def get(self, name: str) -> StoredSchedule | None:
-        row = self._results.one(name)
-        return None if row is None else _decode(row.body)
+        self._apply_pending(name)
+        return _schedule_in(self._rows.get(name))
 
-    def list_all(self, prefix: str = "") -> list[StoredSchedule]:
-        found: dict[str, StoredSchedule] = {}
-        first = ""
+    def page(self, prefix: str = "", after: str = "", limit: int | None = None) -> list[StoredSchedule]:
+        """Returns the schedules whose names begin with ``prefix`` and follow ``after``, ordered by name."""
+        self._apply_all_pending(prefix)
+        found: list[StoredSchedule] = []
         while True:
-            rows = self._results.table(_WITH_PREFIX, (SCHEDULES, first, len(prefix), prefix), False)
-            found.update((name, _decode(bytes(body))) for name, body in rows)
-            if len(rows) < PAGE_SIZE:
-                return list(found.values())
-            first = rows[-1][0]
+            size = PAGE_SIZE if limit is None else min(PAGE_SIZE, limit - len(found))
+            bodies = self._rows.page(prefix, after, size)
+            found += map(_decode, bodies)
+            if len(bodies) < size or len(found) == limit:
+                return found
+            after = found[-1].name
+
+    def search(self, text: str, limit: int) -> tuple[list[StoredSchedule], int]:
+        """Returns the first schedules whose names contain ``text``, and how many there are in all. Stalled ones come
+        first, then those that are due next, and then paused ones."""
+        self._apply_all_pending("")
+        found: list[StoredSchedule] = []
+        for state in (ScheduleState.STALLED, ScheduleState.ACTIVE, ScheduleState.PAUSED):
+            found += map(_decode, self._rows.search(state, text, limit - len(found)))
+        return found, self._rows.count(text)
 
     def due(self, state: ScheduleState, until: float, limit: int) -> list[tuple[StoredSchedule, Version]]:
         """Returns the schedules in this state whose rows' times are the earliest, up to ``until``."""
-        rows = self._results.table(f"{_DUE} ORDER BY at LIMIT %s", (SCHEDULES, int(state), until, limit), False)
-        return [(_decode(bytes(body)), (float(at), str(source))) for body, at, source in rows]
+        return [(_decode(row.body), row.version) for row in self._rows.due(state, until, limit)]
 
     def earliest(self, until: float) -> float | None:
         """Returns the first time up to ``until`` at which a schedule must be looked at."""
-        found = [*self.due(ScheduleState.ACTIVE, until, 1), *self.due(ScheduleState.STALLED, until, 1)]
-        return min((at for _, (at, _) in found), default=None)
+        rows = [*self._rows.due(ScheduleState.ACTIVE, until, 1), *self._rows.due(ScheduleState.STALLED, until, 1)]
+        return min((row.at for row in rows), default=None)
 
     def update(self, name: str, change: Change) -> None:
         """Stores what ``change`` returns for the current schedule, unless that is None. It is called again if another
         process changes the schedule meanwhile."""
         while True:
-            row = self._results.one(name)
-            changed = change(None if row is None else _decode(row.body))
-            if changed is None or self.swap(None if row is None else (row.at, row.source), changed):
+            row = self._rows.get(name)
+            schedule = change(_schedule_in(row))
+            if schedule is None or self.swap(_version_of(row), schedule):
                 return
 
     def swap(self, before: Version | None, schedule: StoredSchedule) -> bool:
         """Stores a schedule if its row still has the version ``before``, and returns whether it did."""
+        body = to_json(schedule)
         if schedule.next is None:
-            state, at = ScheduleState.PAUSED, FOR_EVER
-        elif schedule.retry_at is not None:
-            state, at = ScheduleState.STALLED, schedule.retry_at
-        else:
-            state, at = ScheduleState.ACTIVE, schedule.next.timestamp()
-        return self._results.swap_own(
-            schedule.name, before, Row("", 0, state, new_id(), to_json(schedule), at), FOR_EVER
-        )
+            return self._rows.swap(schedule.name, before, ScheduleState.PAUSED, body, FOR_EVER)
+        if schedule.retry_at is not None:
+            return self._rows.swap(schedule.name, before, ScheduleState.STALLED, body, schedule.retry_at)
+        return self._rows.swap(schedule.name, before, ScheduleState.ACTIVE, body, schedule.next.timestamp())
 
-    def delete(self, name: str) -> None:
-        self._results.forget(name)
+    def apply(self, event: ScheduleEvent, published: float, is_latest: bool = False) -> None:
+        """Stores a change, except for what later ones have replaced. With ``is_latest``, its caller is still waiting,
+        so it follows all stored changes, even those from a machine whose clock is ahead."""
+        self._apply_pending(event.name)
+        self._apply(event, published, is_latest)
+
+    def _apply_all_pending(self, prefix: str) -> None:
+        while True:
+            names = self._rows.pending_names(prefix, PAGE_SIZE)
+            for name in names:
+                self._apply_pending(name)
+            if len(names) < PAGE_SIZE:
+                return
+
+    def _apply_pending(self, name: str) -> None:
+        for change in self._rows.pending_of(name):
+            self._apply(decode_event(change.body), change.published, is_latest=False)
+            self._rows.delete_pending(change)
+
+    def _apply(self, event: ScheduleEvent, published: float, is_latest: bool) -> None:
+        # A time that has passed while the change was waiting counts as missed.
+        now = datetime.fromtimestamp(min(published, current().clock()), UTC)
+        row = self._rows.get(event.name)
+        made_at, marks = self._mark(event, published, is_latest, exists=row is not None)
+        while True:
+            is_written = self._write(event.name, row, changed(_schedule_in(row), event, made_at, marks, now))
+            # The row is read before the marks. So a change that the marks lack makes the next write fail, unless it
+            # is a deletion that found no row. That one shows in the marks afterwards.
+            row = self._rows.get(event.name)
+            newest_marks = _marks_in(self._rows.marks(event.name))
+            if is_written and newest_marks == marks:
+                return
+            marks = newest_marks
+
+    def _mark(self, event: ScheduleEvent, published: float, is_latest: bool, exists: bool) -> tuple[float, Marks]:
+        """Records a change in the marks of its name. Returns the time that it has there, and the marks."""
+        while True:
+            row = self._rows.marks(event.name)
+            before = _marks_in(row)
+            made_at = published
+            if is_latest:
+                made_at = max(published, math.nextafter(max(before.defined_at, before.paused_at), math.inf))
+            after = marked(before, event, made_at, exists)
+            if after == before or self._rows.swap_marks(event.name, _version_of(row), to_json(after)):
+                return made_at, after
+
+    def _write(self, name: str, row: VersionedRow | None, schedule: StoredSchedule | None) -> bool:
+        """Replaces or deletes a row unless it has changed, and returns whether it did."""
+        if schedule is not None:
+            return self.swap(_version_of(row), schedule)
+        return row is None or self._rows.delete(name, row.version)
+
+
+def _schedule_in(row: VersionedRow | None) -> StoredSchedule | None:
+    return None if row is None else _decode(row.body)
+
+
+def _marks_in(row: VersionedRow | None) -> Marks:
+    return Marks() if row is None else _decode_marks(row.body)
+
+
+def _version_of(row: VersionedRow | None) -> Version | None:
+    return None if row is None else row.version

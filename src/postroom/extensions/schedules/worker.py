@@ -1,4 +1,5 @@
-"""The worker of the queue of schedules. It stores their changes, and enqueues their jobs.
+"""The worker of the queue of schedules. It enqueues their jobs, and stores the changes that their publishers could
+not.
 
 The queue is ordered by the schedules' names. A *sweep* has a key of its own, so only one runs at a time. It enqueues
 the jobs that are due, and then advances their schedules. So only a crash enqueues one twice, with the same id.
@@ -8,9 +9,8 @@ import logging
 from collections import defaultdict
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from postroom.base.signals import NeedsNewerCode
@@ -30,6 +30,7 @@ from postroom.extend import (
     send_messages,
 )
 
+from .changes import ScheduleEvent
 from .previous_runs import PreviousRuns
 from .publishing import due_times, problem_of
 from .store import ScheduleState, ScheduleStore, StoredSchedule, Version
@@ -43,47 +44,16 @@ RETRY_INTERVAL: Final = 60.0
 """The most seconds after which a broken or blocked schedule is tried again."""
 
 
-class ScheduleEvent(Struct, frozen=True, omit_defaults=True):
-    """``schedule`` is given for ``set``, which leaves it ``paused`` or not if that is None. A sweep has no name."""
-
-    action: Literal["set", "pause", "resume", "delete", "sweep"]
-    name: str = ""
-    schedule: StoredSchedule | None = None
-    paused: bool | None = None
-    has_yielded: bool = False
-    """Whether a sweep has gone to the end of the queue once."""
-
-
 def consume(event: ScheduleEvent) -> None:
-    store, now = ScheduleStore(), datetime.fromtimestamp(current().clock(), UTC)
-    published = datetime.fromtimestamp(current_attempt().messages[0].published, UTC)
-    if event.action == "sweep":
-        if event.has_yielded or (now - published).total_seconds() < MAX_SWEEP_AGE:
-            _sweep(store, now)
-        else:
-            queue_json_publish(SCHEDULES, replace(event, has_yielded=True), outbox=False)
-    elif event.action == "delete":
-        store.delete(event.name)
+    store = ScheduleStore()
+    published = current_attempt().messages[0].published
+    now = current().clock()
+    if event.action != "sweep":
+        store.apply(event, published)
+    elif event.has_yielded or now - published < MAX_SWEEP_AGE:
+        _sweep(store, datetime.fromtimestamp(now, UTC))
     else:
-        # A time that has passed while the change was waiting counts as missed.
-        store.update(event.name, partial(changed, event, min(published, now)))
-
-
-def changed(event: ScheduleEvent, now: datetime, old: StoredSchedule | None) -> StoredSchedule | None:
-    """Returns a schedule after a ``set``, a ``pause`` or a ``resume``. One whose times stay keeps its next run."""
-    new = event.schedule or old
-    if new is None:
-        return None
-    latest = None if old is None else old.latest
-    was_paused = old is not None and old.next is None
-    is_paused = {"pause": True, "resume": False}.get(event.action, event.paused)
-    if was_paused if is_paused is None else is_paused:
-        following = None
-    elif old is not None and old.next is not None and old.times == new.times:
-        following = old.next
-    else:
-        following = new.times.after(max(now, latest or now))
-    return replace(new, next=following, latest=latest, problem="", retry_at=None)
+        queue_json_publish(SCHEDULES, replace(event, has_yielded=True), outbox=False)
 
 
 def _sweep(store: ScheduleStore, now: datetime) -> None:

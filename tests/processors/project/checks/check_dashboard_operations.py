@@ -238,7 +238,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
     staff: Client, recorded: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = PlannedSchedule("celery-beat.clean", "every 1h", datetime.now(UTC), datetime.now(UTC) + timedelta(hours=1))
-    monkeypatch.setattr("postroom.django.dashboard.schedules.list_schedules", lambda _: [plan])
+    monkeypatch.setattr("postroom.django.dashboard.schedules.search_schedules", lambda *_: ([plan], 1))
     recorded(RecordedAttempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
     assert "not known" in text(staff, "/queues/schedules/")
     recorded(

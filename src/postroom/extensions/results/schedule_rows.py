@@ -1,0 +1,172 @@
+"""The rows of the schedules that are set at run time. The column ``event`` has a schedule's name.
+
+A schedule is the own row of that name, and its ``at`` is when a consumer must look at it next. So the index of flows
+finds those that are due. Its *marks* say when it was last changed, and a *pending change* is one that a transaction
+has written. These two have queue names of their own, because release 0.5 reads every row of the queue as a schedule.
+"""
+
+import re
+import time
+from enum import IntEnum
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.base.databases.tables import RESULTS
+from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.reserved_names import SCHEDULES
+from postroom.extend import Broker, Transaction, current
+
+from .results import IS_OWN, results_of
+
+FOR_EVER: Final = 1e10  # seconds
+MARKS_RETENTION: Final = 30 * 86400.0
+"""Seconds for which an older change is recognised as such."""
+
+_MARKS: Final = f"{SCHEDULES}:marks"
+_PENDING: Final = f"{SCHEDULES}:pending"
+_NO_STATE: Final = 103
+_LAST_CHARACTER: Final = "\U0010ffff"
+
+_COLUMNS: Final = "queue, event, step, item, state, source, body, at, expires"
+_OWN: Final = f"queue = %s AND event = %s AND {IS_OWN}"
+_GET: Final = f"SELECT body, source FROM results WHERE {_OWN}"  # noqa: S608
+_ADD: Final = f"INSERT INTO results ({_COLUMNS}) VALUES (%s, %s, '', 0, %s, %s, %s, %s, %s) ON CONFLICT DO NOTHING"  # noqa: S608
+_SWAP: Final = f"""
+UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN} AND source = %s
+"""  # noqa: S608
+_DELETE: Final = f"DELETE FROM results WHERE {_OWN} AND source = %s"  # noqa: S608
+_IN_STATE: Final = "SELECT body, source, at FROM results WHERE queue = %s AND step = '' AND state = %s"
+_CONTAINS: Final = "lower(event) LIKE lower(%s) ESCAPE '!'"
+_SELECT_PENDING: Final = "SELECT event, step, body, source FROM results WHERE queue = %s"
+_DELETE_PENDING: Final = "DELETE FROM results WHERE queue = %s AND event = %s AND step = %s"
+
+
+class ScheduleState(IntEnum):
+    """The integers are stored, and differ from those of flows and results."""
+
+    ACTIVE = 100
+    STALLED = 101
+    """It is broken or blocked, and is tried again at the row's time."""
+    PAUSED = 102
+
+
+class VersionedRow(Struct, frozen=True):
+    """``version`` changes with each write. ``at`` is read only by ``due``."""
+
+    body: bytes
+    version: str
+    at: float = 0.0
+
+
+class PendingChange(Struct, frozen=True):
+    """A copy of an event that changes the schedule ``name``."""
+
+    name: str
+    event_id: str
+    body: bytes
+    published: float
+
+
+class ScheduleRows:
+    """Raises BrokerError, and Unsupported if there is no table. A write that takes a ``version`` succeeds only if the
+    row still has it, where None stands for no row, and returns whether it did."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._table = results_of(broker, SCHEDULES).table
+        self._is_in_broker = broker.results is not None
+
+    def get(self, name: str) -> VersionedRow | None:
+        return self._get(SCHEDULES, name)
+
+    def swap(self, name: str, version: str | None, state: ScheduleState, body: bytes, at: float) -> bool:
+        return self._swap(SCHEDULES, name, version, (int(state), new_id(), body, at, time.time() + FOR_EVER))
+
+    def delete(self, name: str, version: str) -> bool:
+        return bool(self._table(_DELETE, (SCHEDULES, name, version), True))
+
+    def page(self, prefix: str, after: str, limit: int) -> list[bytes]:
+        """Returns the first schedules whose names begin with ``prefix`` and follow ``after``."""
+        condition, values = self._name_range(prefix, after)
+        statement = f"SELECT body FROM results WHERE queue = %s AND {condition} ORDER BY event LIMIT %s"  # noqa: S608
+        return [bytes(body) for (body,) in self._select(statement, SCHEDULES, *values, limit)]
+
+    def due(self, state: ScheduleState, until: float, limit: int) -> list[VersionedRow]:
+        """Returns the rows in this state whose times are the earliest, up to ``until``."""
+        rows = self._select(f"{_IN_STATE} AND at <= %s ORDER BY at LIMIT %s", SCHEDULES, int(state), until, limit)
+        return [VersionedRow(bytes(body), str(source), float(at)) for body, source, at in rows]
+
+    def search(self, state: ScheduleState, text: str, limit: int) -> list[bytes]:
+        """Returns the earliest schedules in this state whose names contain ``text``."""
+        statement = f"{_IN_STATE} AND {_CONTAINS} ORDER BY at LIMIT %s"
+        return [bytes(row[0]) for row in self._select(statement, SCHEDULES, int(state), _pattern(text), limit)]
+
+    def count(self, text: str) -> int:
+        """Returns how many names contain ``text``."""
+        statement = f"SELECT COUNT(*) FROM results WHERE queue = %s AND {_CONTAINS}"  # noqa: S608
+        return int(self._select(statement, SCHEDULES, _pattern(text))[0][0])
+
+    def marks(self, name: str) -> VersionedRow | None:
+        return self._get(_MARKS, name)
+
+    def swap_marks(self, name: str, version: str | None, body: bytes) -> bool:
+        now = time.time()
+        return self._swap(_MARKS, name, version, (_NO_STATE, new_id(), body, now, now + MARKS_RETENTION))
+
+    def pending_of(self, name: str) -> list[PendingChange]:
+        """Returns the pending changes of one schedule, oldest first."""
+        return _pending(self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", _PENDING, name))
+
+    def pending_names(self, prefix: str, limit: int) -> list[str]:
+        """Returns the first names with this prefix that have pending changes."""
+        condition, values = self._name_range(prefix, "")
+        statement = f"SELECT DISTINCT event FROM results WHERE queue = %s AND {condition} ORDER BY event LIMIT %s"  # noqa: S608
+        return [str(name) for (name,) in self._select(statement, _PENDING, *values, limit)]
+
+    def delete_pending(self, change: PendingChange) -> None:
+        self._table(_DELETE_PENDING, (_PENDING, change.name, change.event_id), True)
+
+    def _name_range(self, prefix: str, after: str) -> tuple[str, tuple[object, ...]]:
+        """Returns a condition and its values for the names that begin with ``prefix`` and follow ``after``."""
+        database = current().database
+        if not self._is_in_broker and database is not None and database.vendor() == "postgresql":
+            # This table sorts by the database's locale, in which the names with one prefix are no range.
+            return "event > %s AND substr(event, 1, %s) = %s", (after, len(prefix), prefix)
+        if after < prefix:
+            return "event >= %s AND event < %s", (prefix, prefix + _LAST_CHARACTER)
+        return "event > %s AND event < %s", (after, prefix + _LAST_CHARACTER)
+
+    def _get(self, queue: str, name: str) -> VersionedRow | None:
+        for body, source in self._select(_GET, queue, name):
+            return VersionedRow(bytes(body), str(source))
+        return None
+
+    def _swap(self, queue: str, name: str, version: str | None, columns: tuple[object, ...]) -> bool:
+        if version is None:
+            return bool(self._table(_ADD, (queue, name, *columns), True))
+        return bool(self._table(_SWAP, (*columns, queue, name, version), True))
+
+    def _select(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        return list(self._table(statement, values, False))
+
+
+def add_pending(transaction: Transaction, table: str, name: str, message: Message) -> None:
+    """Writes a pending change as part of the application's transaction, in whose database the table has the name
+    ``table``. The row is a new one, so it locks nothing that others write."""
+    if table == RESULTS and transaction.dialect.vendor == "sqlite" and transaction.core is not None:
+        # With SQLAlchemy, tables are made at their first use. Another connection would wait for this transaction.
+        for statement in transaction.dialect.create_statements([RESULTS]):
+            transaction.execute(statement, ())
+    # ``source`` has the exact time, because a server may round ``at`` when it sends it.
+    values = (_PENDING, name, message.id, 0, _NO_STATE, repr(message.published), message.body, message.published)
+    placeholders = ", ".join([transaction.dialect.mark] * len(values))
+    transaction.execute(f"INSERT INTO {table} ({_COLUMNS}) VALUES ({placeholders}, NULL)", values)  # noqa: S608
+
+
+def _pending(rows: list[tuple[Any, ...]]) -> list[PendingChange]:
+    return [PendingChange(str(name), str(step), bytes(body), float(source)) for name, step, body, source in rows]
+
+
+def _pattern(text: str) -> str:
+    escaped = re.sub("[!%_]", r"!\g<0>", text.replace("\0", "\n"))  # No name has either, and PostgreSQL refuses NUL.
+    return f"%{escaped}%"

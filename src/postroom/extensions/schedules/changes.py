@@ -1,0 +1,106 @@
+"""What a schedule is, and what a change does to it.
+
+A change may arrive late and more than once: from its caller, from its transaction, from the outbox and from the
+queue. So the definition and the pause each follow the change that was made last, whichever arrives last.
+"""
+
+from datetime import datetime
+from typing import Any, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
+
+
+class StoredSchedule(Struct, frozen=True):
+    """``payload`` has this ``version`` of the job's payload, and ``is_call`` if it has arguments by their names.
+    ``next`` is None while the schedule is paused, and ``retry_at`` is set while it is stalled. ``details`` is the
+    call's header ``CALL_DETAILS``."""
+
+    name: str
+    job: str
+    payload: Any
+    version: int
+    is_call: bool
+    times: Schedule
+    next: datetime | None = None
+    latest: datetime | None = None
+    problem: str = ""
+    retry_at: float | None = None
+    details: str = ""
+
+    @property
+    def headers(self) -> Headers:
+        """The headers that say how to read the payload."""
+        headers: Headers = {h.CALL: True} if self.is_call else {}
+        return headers | {h.CALL_DETAILS: self.details} if self.details else headers
+
+
+class ScheduleEvent(Struct, frozen=True, omit_defaults=True):
+    """``schedule`` is given for ``set``, which leaves it ``paused`` or not if that is None. A sweep has no name."""
+
+    action: Literal["set", "pause", "resume", "delete", "sweep"]
+    name: str = ""
+    schedule: StoredSchedule | None = None
+    paused: bool | None = None
+    has_yielded: bool = False
+    """Whether a sweep has gone to the end of the queue once."""
+
+
+class Marks(Struct, frozen=True):
+    """When a name was last set or deleted, and last paused or resumed, in seconds since the epoch, and with what
+    result. They outlast a deletion."""
+
+    defined_at: float = 0.0
+    is_deleted: bool = False
+    paused_at: float = 0.0
+    is_paused: bool = False
+
+
+def marked(marks: Marks, event: ScheduleEvent, made_at: float, exists: bool) -> Marks:
+    """Returns the marks after a change that was made at ``made_at``. ``exists`` says whether the schedule does."""
+    if event.action in ("set", "delete") and made_at >= marks.defined_at:
+        marks = replace(marks, defined_at=made_at, is_deleted=event.action == "delete")
+    is_paused = _requested_pause(event, exists)
+    if is_paused is not None and made_at >= marks.paused_at:
+        marks = replace(marks, paused_at=made_at, is_paused=is_paused)
+    return marks
+
+
+def _requested_pause(event: ScheduleEvent, exists: bool) -> bool | None:
+    """Returns whether a change leaves the schedule paused, or None if it has no say in that."""
+    if event.action != "set":
+        return event.action == "pause"
+    if exists:
+        return event.paused
+    return bool(event.paused)
+
+
+def changed(
+    old: StoredSchedule | None, event: ScheduleEvent, made_at: float, marks: Marks, now: datetime
+) -> StoredSchedule | None:
+    """Returns a schedule after a change that ``marks`` include, or None if there is none then. Marks from before the
+    change do not count, because a worker of release 0.5 changes a schedule without them."""
+    if marks.is_deleted and marks.defined_at >= made_at:
+        return None
+    new = old
+    if event.schedule is not None and made_at >= marks.defined_at:
+        new = event.schedule
+    if new is None:
+        return None
+    is_paused = old is not None and old.next is None
+    if marks.paused_at >= made_at:
+        is_paused = marks.is_paused
+    latest = None if old is None else old.latest
+    following = None if is_paused else _next_run(old, new.times, max(now, latest or now))
+    return replace(new, next=following, latest=latest, problem="", retry_at=None)
+
+
+def _next_run(old: StoredSchedule | None, times: Schedule, after: datetime) -> datetime:
+    """Returns when a schedule is due. One whose times stay keeps its next run."""
+    if old is not None and old.next is not None and old.times == times:
+        return old.next
+    return times.after(after)
