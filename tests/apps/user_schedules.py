@@ -25,6 +25,7 @@ def declare(name, **options):
 
 JOBS = {
     "plain": declare("plain"),
+    "crowded": declare("crowded", concurrency=2, prefetch=200),
     "fair": declare("fair", fair_by="customer"),
     "ordered": declare("ordered", order_by="customer"),
 }

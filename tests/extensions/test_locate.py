@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from postroom import Drop, job
+
 JOBS = """
 import os, time
 from pathlib import Path
@@ -150,3 +152,15 @@ def test_every_way_of_asking_learns_every_ending(project):
         if "result" in answer:
             expected["result"] = 7 if outcome == "succeeded" else "JobFailed"
         assert answer == expected
+
+
+@pytest.mark.usefixtures("own_registry")
+@pytest.mark.parametrize("keep_results", [None, 3600])
+def test_a_dropped_job_has_not_succeeded(postroom, keep_results):
+    @job(keep_results=keep_results)
+    def remind() -> None:
+        raise Drop("not needed")
+
+    event_id = remind.enqueue()
+    postroom.drain()
+    assert remind.status(event_id).outcome == "dropped"

@@ -19,6 +19,7 @@ from typing import Any
 from msgspec import Struct
 
 from postroom.base.finding import Finding
+from postroom.base.policy.overlap import Unfinished
 from postroom.base.policy.report import KeyBacklog
 from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
@@ -216,6 +217,13 @@ class MemoryBroker(Broker):
                 answer = answered.get(timeout=max(0.0, until - time.monotonic()))
                 if take(str(asked.index(answer)), answer.result()):
                     return
+
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+        with self.lock:
+            state = self.queue(queue)
+            held = [event for session in self.sessions for event in session.held[queue].values()]
+            present = frozenset(event.message.id for event in (*held, *state.ready, *state.delayed))
+        return Unfinished(present.intersection(event_ids))
 
     def find(self, queue: str, event_id: str) -> Browsed | None:
         with self.lock:

@@ -12,6 +12,8 @@ from postroom.errors import BrokerError
 
 ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""
+WANTS_IDS = "#ids"
+"""Stands among the queues of a question if the reports must have the field ``unfinished``."""
 
 
 class Unconfirmed(BrokerError):

@@ -14,6 +14,7 @@ CATALOG: Final = (
     Builtin("django_guard", f"{__name__}.django_guard:DjangoGuard", module="django.apps"),
     Builtin("sentry", f"{__name__}.sentry:Sentry", module="sentry_sdk"),
     Builtin("tracing", f"{__name__}.tracing:Tracing", module="opentelemetry.sdk.trace"),
+    Builtin("periodic_flows", f"{__name__}.schedules.periodic_flows:PeriodicFlows"),
     Builtin("once", f"{__name__}.once:Once", header=h.CANCELS),
     Builtin("results", f"{__name__}.results.outcomes:KeptResults"),
     Builtin("flows", f"{__name__}.flows.extension:Flows", header=h.STEP, stores_state=True),

@@ -173,7 +173,8 @@ class DeclareFlow(AssignQueue, frozen=True):
         worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
         worker.is_job = True
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
-        assignment = declaration.assignment_for(worker, ("flows",), (steps_queue(name), signals_queue(name)))
+        extensions = ("flows",) if self.every is None else ("periodic_flows", "flows")
+        assignment = declaration.assignment_for(worker, extensions, (steps_queue(name), signals_queue(name)))
         is_periodic = assignment.schedule is not None and arguments.by_name
         job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
         register(structs.replace(assignment, calls=job, role=QueueRole.FLOW))

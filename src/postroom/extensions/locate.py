@@ -5,10 +5,12 @@ No store knows every event. The broker and its consumers have those that have no
 """
 
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 
 from msgspec import Struct
 
+from postroom.base.policy.overlap import RunState, Unfinished
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.states import EventState, Outcome
@@ -49,6 +51,45 @@ def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
                 return EventFacts(EventState.READY, is_guess=True)  # It has not ended, so it is probably among them.
         facts = _in_stores(broker, queue, event_id)  # It may have been on its way to a consumer.
     return facts or EventFacts(EventState.UNKNOWN)
+
+
+class RunLookup:
+    """The form of ``locate`` for many events, which only says whether they have ended. Use one for each sweep, and
+    only for events that were published before it."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._reported: dict[str, Unfinished] = {}
+
+    def states(self, queue: str, event_ids: Sequence[str]) -> dict[str, RunState]:
+        """Asks the broker once, and the table ``results`` once for flows. Only an event about which these say nothing
+        is looked up in the history. Raises BrokerError."""
+        unfinished = self._unfinished(queue, event_ids)
+        states = {event_id: unfinished.state_of(event_id) for event_id in event_ids}
+        if has_flow(queue):
+            stored = flow_rows_of(self._broker, queue).states_of(event_ids)
+            states |= {flow_id: _state_of_flow(state, states[flow_id]) for flow_id, state in stored.items()}
+        for event_id in event_ids:
+            if states[event_id] is RunState.UNKNOWN and in_history(self._broker, queue, event_id) is not None:
+                states[event_id] = RunState.ENDED
+        return states
+
+    def _unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+        if self._broker.shows_events:
+            return self._broker.unfinished(queue, event_ids)
+        if queue not in self._reported:
+            self._reported[queue] = self._broker.unfinished(queue, event_ids)
+        return self._reported[queue]
+
+
+def _state_of_flow(stored: int, event: RunState) -> RunState:
+    if stored in SUSPENDED:
+        return RunState.UNFINISHED
+    if stored != FlowState.RUNNING:
+        return RunState.ENDED  # The broker may still have the timer of a sleep.
+    if event is RunState.UNFINISHED:
+        return event
+    return RunState.UNKNOWN  # It was woken just now, or its event is lost.
 
 
 def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:

@@ -199,6 +199,9 @@ class WorkerReport(Struct, frozen=True):
     keys: KeyBacklog | None = None  # None unless the broker keeps the queue's events in lines
     also: list[str] = []  # on the wire, further queues that it stands for; see ``brokers/merged_reports.py``
     held_for: float = 0.0  # for how long a ``Retry`` still holds the whole queue
+    unfinished: list[str] | None = (
+        None  # on request, the ids of the events that it holds and the ticks it has delayed
+    )
 
     @property
     def started(self) -> int:

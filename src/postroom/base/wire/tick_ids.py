@@ -1,6 +1,10 @@
 """The ids of the events that a schedule publishes. All publishers of one due time arrive at the same id."""
 
+import re
 from datetime import datetime
+from typing import Final
+
+_DUE: Final = re.compile(r"@\d{4}-\d\d-\d\dT[\d:.]+Z")
 
 
 def tick_id(queue: str, due: datetime) -> str:
@@ -15,3 +19,8 @@ def due_of(queue: str, id: str) -> datetime | None:
     except ValueError:
         return None
     return due if due.tzinfo is not None and tick_id(queue, due) == id else None
+
+
+def is_tick_id(id: str) -> bool:
+    """Returns whether the id looks like that of any schedule's event."""
+    return _DUE.search(id) is not None

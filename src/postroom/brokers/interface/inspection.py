@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from postroom.base.policy.overlap import Unfinished
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
@@ -111,6 +112,11 @@ class Inspection(DeadLetters):
     def find(self, queue: str, event_id: str) -> Browsed | None:
         """Returns an event with its state, or None if it is not here. Without ``shows_events``, it may be slow on a
         long queue. Raises BrokerError."""
+
+    @abstractmethod
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+        """Says which of these events are ready, delayed or in hand, with a number of requests that does not depend
+        on theirs. Without ``shows_events``, the answer is the same for any ids. Raises BrokerError."""
 
     def queues_with(self, event_id: str) -> list[str] | None:
         """Returns the queues that have an event or a dead letter with this id, or None if the broker has no index of

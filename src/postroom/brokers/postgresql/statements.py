@@ -205,15 +205,16 @@ SELECT e.*, (
 FROM {with_id("events", "$2")} e WHERE split_part(e.lane, '#', 1) = $1 OFFSET 0
 """  # noqa: S608
 # With ``=`` and no order, the planner may prefer the other index that begins with the lane.
-_DELAYED_WITH_ID: Final = f"""
+_DELAYED_WITH: Final = f"""
 SELECT d.* FROM (
     SELECT $1::text AS lane
     UNION ALL
     SELECT $1::text || '#' || suffix FROM {_SUFFIXES}
     WHERE (SELECT true FROM postroom.delayed WHERE lane > $1 || '#' AND lane < $1 || '$' ORDER BY lane LIMIT 1)
 ) wanted, LATERAL (
-    SELECT * FROM postroom.delayed WHERE lane = wanted.lane AND id >= $2 AND id <= $2 ORDER BY id OFFSET 0) d
+    SELECT * FROM postroom.delayed WHERE lane = wanted.lane AND id >= {{id}} AND id <= {{id}} ORDER BY id OFFSET 0) d
 """  # noqa: S608
+_DELAYED_WITH_ID: Final = _DELAYED_WITH.replace("{id}", "$2")
 _DEAD_WITH_ID: Final = f"{with_id('dead', '$2')} d WHERE queue = $1"
 
 HOLDERS: Final = f"SELECT holder FROM ({_EVENTS_WITH_ID}) e WHERE holder IS NOT NULL"  # noqa: S608
@@ -272,6 +273,13 @@ SELECT * FROM (
 SELECT state, due, {_MESSAGE}, seq, lane IS NULL FROM ({FIND}) found (state, due, {_MESSAGE}, lane, seq)
 """,  # noqa: S608
     dead_with_id=f"SELECT seq, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq",  # noqa: S608
+    unfinished=f"""
+SELECT asked.event_id FROM unnest($2::text[]) asked (event_id), LATERAL (
+    SELECT FROM {with_id("events", "asked.event_id")} e WHERE split_part(e.lane, '#', 1) = $1
+    UNION ALL
+    SELECT FROM ({_DELAYED_WITH.replace("{id}", "asked.event_id")}) d
+    LIMIT 1) found
+""",  # noqa: S608
     # The index of delayed events begins with the lane, so this skips from one lane that has any to the next.
     queues_with_id=f"""
 WITH RECURSIVE lanes (name) AS (

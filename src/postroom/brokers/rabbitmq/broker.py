@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
+from postroom.base.policy.overlap import Unfinished
 from postroom.base.url import masked
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
@@ -19,6 +20,7 @@ from postroom.brokers.interface.administration import DeletedCallback, MoveCallb
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import AnswerCallback, Cancelling, Question
+from postroom.brokers.reported_events import reported_unfinished
 from postroom.brokers.session import Listener, Session
 from postroom.errors import BrokerError, PublishError
 
@@ -179,6 +181,9 @@ class RabbitMQBroker(Broker):
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         return self._request(delayed_events.delayed, self._reader, queue)[:limit]
+
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+        return reported_unfinished(self, queue)
 
     def find(self, queue: str, event_id: str) -> Browsed | None:
         """Returns an event if it is delayed or a dead letter, else None. Ready events are not searched."""

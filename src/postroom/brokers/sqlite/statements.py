@@ -126,6 +126,10 @@ UNION ALL SELECT * FROM (
 """,  # noqa: S608
     with_id=f"SELECT {_FOUND}, seq, state = {DELAYED} FROM {_EVENTS_WITH_ID} ORDER BY seq",  # noqa: S608
     dead_with_id=f"SELECT seq, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq",  # noqa: S608
+    unfinished=f"""
+SELECT asked.value FROM json_each(?2) asked
+WHERE EXISTS (SELECT 1 FROM events INDEXED BY events_by_id WHERE events.id = asked.value AND queue = {_QUEUE})
+""",  # noqa: S608
     queues_with_id="""
 SELECT name FROM queues
 WHERE id IN (SELECT queue FROM events WHERE events.id = ?1 UNION ALL SELECT queue FROM dead WHERE dead.id = ?1)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.policy.overlap import Unfinished
 from postroom.base.wire.headers import KEY, NOT_BEFORE, revived
 from postroom.base.wire.message import Headers, Message, may_be_id
 from postroom.base.wire.reply import Reply
@@ -68,6 +69,8 @@ class Statements(Struct, frozen=True, kw_only=True):
     number, and whether it is stored among the delayed ones."""
     dead_with_id: str
     """(queue, event id) The dead letters with this id, oldest first: number, message."""
+    unfinished: str
+    """(queue, list of event ids) Those of the ids that an event has. Dead letters do not count."""
     queues_with_id: str
     """(event id) The names of the queues that have an event or a dead letter with this id."""
     last_ready: str
@@ -249,6 +252,10 @@ class TableBroker(Broker):
         if not rows:
             return None
         return with_debounce(_found(rows[0]), partial(self._line_row, queue), time.time())
+
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+        rows = self._rows(self.statements.unfinished, queue, list(event_ids))
+        return Unfinished(frozenset(event_id for (event_id,) in rows))
 
     def queues_with(self, event_id: str) -> list[str]:
         return [name for (name,) in self._rows(self.statements.queues_with_id, event_id)]

@@ -9,13 +9,15 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
+from msgspec import structs
+
 from postroom.base.policy.failures import Origin
 from postroom.base.policy.report import InHand, WorkerReport
 from postroom.base.policy.verdict import Moment
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
-from postroom.brokers.questions import Answer, Cancel, Cancelling, Question, StatusQuestion
+from postroom.brokers.questions import WANTS_IDS, Answer, Cancel, Cancelling, Question, StatusQuestion
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError
@@ -271,9 +273,14 @@ class Deliveries:
             if question.how not in tuple(Cancelling):  # a later version's
                 return False
             return self._cancel(question.queue, question.event, Cancelling(question.how))
-        queues = [name for name in question if name != ACCEPTS_MERGED]
+        queues = [name for name in question if name not in (ACCEPTS_MERGED, WANTS_IDS)]
         reports = self._report(queues or self.queues)
+        if WANTS_IDS in question:
+            reports = [structs.replace(report, unfinished=self._unfinished(report.queue)) for report in reports]
         return merged(reports) if ACCEPTS_MERGED in question else reports
+
+    def _unfinished(self, queue: str) -> list[str]:
+        return self.in_flight.ids_in(queue) + self.settlement.delayed_ticks.ids_in(queue)
 
     def _look(self, queue: str, event_id: str) -> InHand | None:
         for event in self.in_flight.find(queue, event_id):

@@ -120,6 +120,9 @@ class InFlight:
         its = (queue, event_id)
         return [event for event in self._events if (event.delivery.queue, event.delivery.message.id) == its]
 
+    def ids_in(self, queue: str) -> list[str]:
+        return [event.delivery.message.id for event in self._events if event.delivery.queue == queue]
+
     def left(self, events: Iterable[InFlightEvent]) -> None:
         """Forgets events that were settled or returned to the broker."""
         for event in events:

@@ -9,7 +9,9 @@ The previous winner claims first. The other consumers check a second later.
 A consumer whose queue is blocked (see ``missed_ticks``) claims once more, so that one tick waits, and then leaves the
 claims to consumers that have room.
 
-A queue that ``runs_serially`` gets no event while an earlier one waits or runs in any consumer.
+A queue that ``forbids_overlap`` gets no event while its previous run is unfinished: see ``policy.overlap``. The
+consumer does not know the state of a flow that has no event. Then it publishes one tick, and the flow's worker delays
+that tick by the same rule.
 
 A schedule that is not due only sleeps: it has no connection, and does not read its stream.
 """
@@ -26,12 +28,13 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.policy.overlap import RunState, must_wait
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.schedules.schedule_times import Schedule, Tick
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import MissingQueue
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError, PublishError
 
@@ -48,7 +51,8 @@ SHUTDOWN_TIMEOUT: Final = 2.0  # seconds that a claim in progress gets at shutdo
 MAX_CONCURRENT: Final = 4  # schedules that use the broker at the same time
 WAITING_INTERVAL: Final = 30.0  # seconds between checks whether a tick still waits, while no other is due
 BLOCKED_INTERVAL: Final = 0.25  # seconds between checks whether a blocked queue has room again
-REPORTS_TIMEOUT: Final = 0.3  # seconds in which consumers report their events, if the broker cannot count those
+DELAYED_INTERVAL: Final = 2.0  # seconds between checks whether a delayed run has ended
+MAX_SPAN: Final = timedelta(seconds=0.9)  # of the times that one consumer gets together, because a check takes time
 
 IsBlocked = Callable[[str], bool]
 """Returns whether a new tick of this queue would have to wait in this consumer."""
@@ -86,6 +90,7 @@ class Agreement:
     def __init__(self, schedule: str, whole: bool) -> None:
         self.covered: datetime | None = None  # the latest due time that was claimed
         self.open: dict[str, Claim] = {}  # unfinished claims, by record id
+        self.previous: datetime | None = None  # the latest due time that has an event
         self.latest = ""  # the id of the latest valid claim
         self.replaced = False  # the newest record belongs to another schedule
         self._schedule = schedule
@@ -115,6 +120,8 @@ class Agreement:
 
     def _open(self, id: str, claim: Claim) -> None:
         self.latest = id
+        if claim.times:
+            self.previous = claim.times[-1]
         if self._whole:
             self.open[id] = claim
 
@@ -138,13 +145,17 @@ class ScheduledQueue:
         is_blocked: IsBlocked = lambda _: False,
         timetable: Timetable | None = None,
     ) -> None:
-        self.is_serial = False
+        self.forbids_overlap = False
         """Whether an event is published only after the previous one has ended."""
+        self.is_serial = False
+        """Whether any other event of the queue counts as a previous run too, such as one that a user has enqueued."""
         self.headers: Headers = {}
         """The headers of its events."""
         self._is_blocked = is_blocked
         self._timetable = timetable or Timetable()
         self._tick_waits = False  # a tick was published since the queue was last found to have room
+        self._awaits_delayed = False  # the previous run is unfinished, although the queue is idle
+        self._last_seen = 0.0  # when the previous run was last known to be unfinished
         self._broker = broker
         self._queue = queue
         self._schedule = schedule
@@ -181,7 +192,7 @@ class ScheduledQueue:
         covered = self._agreement.covered
         if covered is None or self._agreement.open:
             return False
-        return self._tick_waits or self._schedule.after(covered) > self._began
+        return self._tick_waits or self._awaits_delayed or self._schedule.after(covered) > self._began
 
     async def _begin(self) -> None:
         """Replays the latest records. If the schedule is new, or replaces another, records that it begins now."""
@@ -205,12 +216,12 @@ class ScheduledQueue:
             wait = min(wait, WAITING_INTERVAL)
         await self._timetable.clock.sleep(wait)
         if self._tick_waits and not agreement.open and self._is_blocked(self._queue):
-            must_wait = True
+            is_waiting = True
         else:
             async with self._timetable.turns:
-                must_wait = await self._publish_due(standby)
-        if must_wait:
-            await asyncio.sleep(BLOCKED_INTERVAL)
+                is_waiting = await self._publish_due(standby)
+        if is_waiting:
+            await asyncio.sleep(DELAYED_INTERVAL if self._awaits_delayed else BLOCKED_INTERVAL)
 
     async def _publish_due(self, standby: float) -> bool:
         """Tries to publish the events that another consumer claimed but never finished, and those that are due now.
@@ -230,36 +241,52 @@ class ScheduledQueue:
         if self._tick_waits:
             return True
         times = self._schedule.due(agreement.covered, now)
-        if self.is_serial and times:
-            times = await self._without_overlap(times)
+        if self.forbids_overlap and times:
+            times = await asyncio.to_thread(self._publishable, times)
             if not times:
                 return True
         await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
         self._tick_waits = blocked and bool(times)
         return False
 
-    async def _without_overlap(self, times: list[datetime]) -> list[datetime]:
+    def _publishable(self, times: list[datetime]) -> list[datetime]:
         """Returns those of the due times that can be published now without running beside an earlier event."""
         try:
-            figures = await asyncio.to_thread(self._broker.figures, self._queue)
+            figures = self._broker.figures(self._queue)
         except MissingQueue:
             return times[:1]
-        if self._schedule.missed == "all" and figures.consumers <= 1:
-            return times  # they may pile up, and one consumer runs them one at a time
-        if figures.ready:
-            self._tick_waits = figures.paused
+        is_one_at_a_time = self.is_serial and figures.consumers <= 1
+        if self._schedule.missed == "all" and (is_one_at_a_time or not self.is_serial):
+            return times  # they may pile up
+        previous = self._previous_run(figures)
+        now = time.time()
+        is_idle = not figures.ready and not figures.in_hand and self._broker.counts_exactly
+        self._awaits_delayed = previous is RunState.UNFINISHED and is_idle
+        if previous is RunState.UNFINISHED:
+            self._last_seen = now
+        if must_wait(previous, now, self._due_since(times), self._last_seen):
+            self._tick_waits = figures.paused and figures.ready > 0
             return []
-        if self._broker.counts_exactly:
-            in_hand = figures.in_hand
-        else:
-            expected = {self._queue: figures.consumers}
-            reports = await asyncio.to_thread(self._broker.reports, expected, REPORTS_TIMEOUT, everyone=True)
-            in_hand = sum(report.in_hand for report in reports)
-        if in_hand:
-            return []
-        # A schedule that is faster than this check would fall behind. One consumer runs its events one at a time.
-        span = timedelta(seconds=3 * REPORTS_TIMEOUT if figures.consumers <= 1 else 0)
-        return [due for due in times if due <= times[0] + span]
+        if is_one_at_a_time:
+            return [due for due in times if due <= times[0] + MAX_SPAN]
+        return times[:1]
+
+    def _previous_run(self, figures: Figures) -> RunState:
+        if self.is_serial and (figures.ready or figures.in_hand):
+            return RunState.UNFINISHED
+        due = self._agreement.previous or self._began  # No event has the id of the latter.
+        event_id = tick_id(self._queue, due)
+        unfinished = self._broker.unfinished(self._queue, [event_id])
+        if self.is_serial and unfinished.ids:
+            return RunState.UNFINISHED
+        return unfinished.state_of(event_id)
+
+    def _due_since(self, times: list[datetime]) -> float:
+        """Returns when the run after the previous one became due."""
+        previous = self._agreement.previous
+        if previous is None:
+            return min(times[0], self._began).timestamp()
+        return self._schedule.after(previous).timestamp()
 
     async def _claim(self, record: Record) -> None:
         """Appends the claim to the stream. If it wins, publishes its events and appends a DONE record, unless the
@@ -323,6 +350,7 @@ class Schedules:
         for queue in queues:
             if queue.schedule is not None:
                 scheduled, _ = self._running[queue.name, queue.schedule]
+                scheduled.forbids_overlap = queue.forbids_overlap
                 scheduled.is_serial = queue.runs_serially
                 scheduled.headers = queue.tick_headers
 

@@ -25,6 +25,7 @@ from postroom.core.executor.protocol import Done, Failed
 from postroom.core.history.attempt import CUT_OFF
 from postroom.errors import PostroomError
 
+from .delayed_ticks import DelayedTicks
 from .gates.gate import Gate
 from .hook_calls import HookCalls, Hooks
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
@@ -66,6 +67,7 @@ class Settlement:
         self._queues = queues
         self._log = log
         self.moment = moment
+        self.delayed_ticks = DelayedTicks()
         self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
         # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
         self.tasks = BackgroundTasks()
@@ -456,6 +458,7 @@ class Settlement:
         if isinstance(verdict, Reschedule):
             if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
                 delivery.is_unstarted = True
+            self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
             return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
         return await self._session.bury(delivery, verdict.headers)
 

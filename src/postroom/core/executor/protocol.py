@@ -17,6 +17,7 @@ from msgspec import Struct, structs
 
 from postroom.base.databases.connections import ConnectionPool, DatabaseKind
 from postroom.base.policy.key_rules import KeyRules, Throttle
+from postroom.base.policy.overlap import allows_overlap
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.policy.verdict import FailedAttempt
@@ -107,13 +108,18 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
         return None if self.keys is None else self.keys.throttle
 
     @property
-    def runs_serially(self) -> bool:
-        """Whether it is periodic, and has not asked to run beside itself. This does not apply to a flow, whose event
-        ends whenever the flow waits, or to an entry of Celery's beat, whose event only publishes a task."""
-        if self.schedule is None or self.companions or self.policy.process_pool:
+    def forbids_overlap(self) -> bool:
+        """Whether it is periodic, and has not asked to run beside itself. This does not apply to an entry of Celery's
+        beat, whose event only publishes a task."""
+        if self.schedule is None or self.policy.process_pool:
             return False
-        limit = 0 if self.throttle is None else self.throttle.at_once
-        return max(self.concurrency or 1, self.processes or 1, limit) == 1
+        return not allows_overlap(self.concurrency, self.processes, self.keys)
+
+    @property
+    def runs_serially(self) -> bool:
+        """Whether one slot is enough for it. That is not so for a flow, whose queue also has the other flows'
+        events."""
+        return self.forbids_overlap and not self.companions
 
 
 class Declared(Struct, tag=2, array_like=True):

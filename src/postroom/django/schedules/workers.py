@@ -8,14 +8,14 @@ event is published once, however often this worker is killed.
 
 import logging
 from datetime import UTC, datetime, timedelta
-from functools import cache
 
 from django.db import DatabaseError, transaction
 
 from postroom.base.schedules.schedule_times import Tick
 from postroom.errors import OutboxError
 from postroom.extend import PublishOptions, assign_queue, find_route, message_of, send
-from postroom.extensions.schedules.publishing import FiguresOf, due_times, is_blocked, problem_of, read_figures
+from postroom.extensions.schedules.previous_runs import PreviousRun, PreviousRuns, previous_run
+from postroom.extensions.schedules.publishing import due_times, problem_of
 
 from .models import Schedule
 
@@ -28,14 +28,18 @@ AHEAD = timedelta(seconds=15)
 @assign_queue("schedules", every="10s", once=True)
 def publish_events(_: Tick) -> None:
     """Publishes the events of the stored schedules that are due within ``AHEAD``, and advances each schedule, unless
-    it is blocked. A schedule's error is stored as its ``problem``; only DatabaseError and OutboxError end the
-    call."""
+    it must wait for its previous run. A schedule's error is stored as its ``problem``; only DatabaseError and
+    OutboxError end the call."""
     now = datetime.now(UTC)
-    figures = cache(read_figures)
-    for schedule in Schedule._default_manager.select_for_update().filter(next__lte=now + AHEAD):
+    schedules = list(Schedule._default_manager.select_for_update().filter(next__lte=now + AHEAD))
+    runs = {schedule.pk: _previous_run(schedule) for schedule in schedules}
+    blocking = PreviousRuns(now).blocking(runs.values())
+    for schedule in schedules:
+        if runs[schedule.pk] in blocking:
+            continue
         try:
             with transaction.atomic():
-                changes = {} if _is_blocked(schedule, now, figures) else publish_due(schedule, now)
+                changes = publish_due(schedule, now)
         except (DatabaseError, OutboxError):
             raise
         except Exception as error:
@@ -46,10 +50,14 @@ def publish_events(_: Tick) -> None:
         Schedule._default_manager.filter(pk=schedule.pk).update(**changes)
 
 
-def _is_blocked(schedule: Schedule, now: datetime, figures_of: FiguresOf) -> bool:
+def _previous_run(schedule: Schedule) -> PreviousRun | None:
     if not schedule.enabled or schedule.latest is None:
-        return False
-    return is_blocked(find_route(schedule.queue), schedule.missed, schedule.latest.astimezone(UTC), now, figures_of)
+        return None
+    latest = schedule.latest.astimezone(UTC)
+    try:
+        return previous_run(schedule.queue, schedule.times(), schedule.event_id(latest), latest)
+    except Exception:  # noqa: BLE001 - ``publish_due`` meets the same error, which becomes the schedule's problem
+        return None
 
 
 def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
@@ -59,6 +67,9 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
     route = find_route(schedule.queue)
     until = now + AHEAD if route.queue.order is None and not route.unique else now
     due, following = due_times(times, schedule.next.astimezone(UTC), now, until)
+    if times.missed != "all" and len(due) > 1 and due[1] - due[0] > AHEAD:
+        following = due[1]  # It must wait for the run that catches up.
+        due = due[:1]
     changes: dict[str, object] = {"next": following, "problem": ""}
     if schedule.enabled and due:
         for time in due:

@@ -66,9 +66,10 @@ _BEGINNING: Final = f"""
 SELECT event FROM results WHERE queue = %s AND step = '' AND state IN {_NOT_ENDED} AND substr(event, 1, %s) = %s
 LIMIT %s
 """  # noqa: S608
+_STATES: Final = f"SELECT event, state FROM results WHERE queue = %s AND event IN ({{}}) AND {IS_OWN}"  # noqa: S608
 _LIVE: Final = f"""
-SELECT 1 FROM results WHERE queue = %s AND step = '' AND substr(event, 1, %s) = %s
-AND state IN ({FlowState.WAITING:d}, {FlowState.RUNNING:d}, {FlowState.SLEEPING:d}) LIMIT 1
+SELECT event FROM results WHERE queue = %s AND step = '' AND substr(event, 1, %s) = %s
+AND state IN ({FlowState.WAITING:d}, {FlowState.RUNNING:d}, {FlowState.SLEEPING:d})
 """  # noqa: S608
 # MySQL does not delete from a table that it selects from, unless another SELECT is around that.
 _FORGET_FLOWS: Final = """
@@ -174,9 +175,22 @@ class FlowRows(Results):
         found = self._rows(_BEGINNING, self._queue, len(text), text, limit)
         return [str(event) for (event,) in found]
 
+    def states_of(self, flow_ids: Sequence[str]) -> dict[str, int]:
+        """Returns the ``FlowState`` of each of these flows that has begun."""
+        states: dict[str, int] = {}
+        for first in range(0, len(flow_ids), MAX_IDS_PER_STATEMENT):
+            some = flow_ids[first : first + MAX_IDS_PER_STATEMENT]
+            rows = self._rows(_STATES.format(", ".join(["%s"] * len(some))), self._queue, *some)
+            states.update((str(flow_id), int(state)) for flow_id, state in rows)
+        return states
+
+    def live_flows(self, prefix: str) -> list[str]:
+        """Returns the ids with this prefix of the flows that have begun, and have neither ended nor died."""
+        return [str(flow_id) for (flow_id,) in self._rows(_LIVE, self._queue, len(prefix), prefix)]
+
     def has_live_flow(self, prefix: str) -> bool:
         """Returns whether a flow whose id has this prefix has begun, and has neither ended nor died."""
-        return bool(self._rows(_LIVE, self._queue, len(prefix), prefix))
+        return bool(self._rows(f"{_LIVE} LIMIT 1", self._queue, len(prefix), prefix))
 
     def forget_flows(self, *states: FlowState) -> int:
         """Deletes the flows in these states. Returns how many were waiting, and therefore had no event."""

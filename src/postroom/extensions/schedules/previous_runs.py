@@ -1,72 +1,74 @@
-"""Finds out whether the previous job of a schedule has ended, so that its runs neither overlap nor pile up."""
+"""Applies the rule of ``policy.overlap`` to the schedules that a worker stores, and to periodic flows."""
 
-from contextlib import suppress
+import logging
+from collections import defaultdict
+from collections.abc import Iterable
 from datetime import datetime
-from functools import cache
-from typing import Any, Final
+from typing import Final
 
-from postroom.base.wire.message import id_for_job
-from postroom.base.wire.states import EventState
-from postroom.base.wire.tick_ids import tick_id
-from postroom.errors import PostroomError
-from postroom.extend import Route, broker, store_of
-from postroom.extensions.locate import in_history
+from msgspec import Struct
 
-from .publishing import is_blocked, read_figures
-from .store import StoredSchedule
+from postroom.base.policy.overlap import MAX_UNKNOWN, RunState, must_wait
+from postroom.base.schedules.schedule_times import Schedule
+from postroom.errors import BrokerError
+from postroom.extend import broker
+from postroom.extensions.locate import RunLookup
 
-ANSWER_TIMEOUT: Final = 2.0
-"""Seconds in which the consumers must say which events they run."""
+from .publishing import queue_and_event
+
+log = logging.getLogger("postroom")
+
+
+class PreviousRun(Struct, frozen=True):
+    """The event of a schedule's previous run. ``next_due`` is when the run after it is due."""
+
+    queue: str
+    event_id: str
+    next_due: datetime
+
+
+_last_seen: Final[dict[PreviousRun, float]] = {}
+"""When this process last knew that a run was unfinished. If that is lost, a schedule only waits less on "unknown"."""
+
+
+def previous_run(target: str, times: Schedule, event_id: str, due: datetime) -> PreviousRun | None:
+    """Describes the event that a schedule has published for the time ``due``. Returns None with ``missed="all"``,
+    whose runs may pile up."""
+    if times.missed == "all":
+        return None
+    return PreviousRun(*queue_and_event(target, event_id), times.after(due))
 
 
 class PreviousRuns:
-    """Answers for one sweep. It asks about each queue once, and looks a single event up only if the queue has one
-    that is old enough, or that may await a retry."""
+    """Answers for one sweep."""
 
     def __init__(self, now: datetime) -> None:
-        self._now = now
-        self._figures = cache(read_figures)
-        self._running = cache(self._read_running)
+        self._now = now.timestamp()
+        self._lookup = RunLookup(broker())
+        for run, seen in list(_last_seen.items()):
+            if abs(self._now - seen) > MAX_UNKNOWN:
+                _last_seen.pop(run, None)
 
-    def is_unfinished(self, schedule: StoredSchedule, queue: Route[Any]) -> bool:
-        if schedule.latest is None or schedule.times.missed == "all":
-            return False
-        if is_blocked(queue, schedule.times.missed, schedule.latest, self._now, self._figures):
-            return True
-        event_id = id_for_job(queue.job, tick_id(schedule.name, schedule.latest))
-        with suppress(PostroomError):  # The broker or the history cannot be read.
-            return (
-                event_id in self._running(queue.name)
-                or self._is_waiting(queue.name, event_id, schedule.latest)
-                or self._is_retrying(queue.name, event_id)
-            )
-        return False
+    def blocking(self, runs: Iterable[PreviousRun | None]) -> set[PreviousRun]:
+        """Returns the runs for which their schedules must wait. It asks about each queue once."""
+        by_queue: defaultdict[str, list[PreviousRun]] = defaultdict(list)
+        for run in runs:
+            if run is not None:
+                by_queue[run.queue].append(run)
+        blocking: set[PreviousRun] = set()
+        for queue, of_queue in by_queue.items():
+            states = self._states(queue, [run.event_id for run in of_queue])
+            blocking.update(run for run in of_queue if self._blocks(run, states[run.event_id]))
+        return blocking
 
-    def _read_running(self, queue: str) -> set[str]:
-        figures = self._figures(queue)
-        if figures is None or figures.in_hand == 0:
-            return set()
-        reports = broker().reports({queue: figures.consumers}, ANSWER_TIMEOUT, True)
-        return {running.event for report in reports for running in report.running}
+    def _states(self, queue: str, event_ids: list[str]) -> dict[str, RunState]:
+        try:
+            return self._lookup.states(queue, event_ids)
+        except BrokerError as error:
+            log.debug("the previous runs in %s cannot be looked up: %s", queue, error)
+            return dict.fromkeys(event_ids, RunState.UNKNOWN)
 
-    def _is_waiting(self, queue: str, event_id: str, due: datetime) -> bool:
-        figures = self._figures(queue)
-        if figures is None or not figures.ready or not broker().shows_events:
-            return False
-        age = (self._now - due).total_seconds()
-        if figures.oldest is not None and figures.oldest < age / 2:  # The event may have been published late.
-            return False
-        if in_history(broker(), queue, event_id) is not None:
-            return False
-        found = broker().find(queue, event_id)
-        return found is not None and found.state in (EventState.READY, EventState.IN_HAND)
-
-    def _is_retrying(self, queue: str, event_id: str) -> bool:
-        figures = self._figures(queue)
-        if figures is None or not (figures.delayed or figures.ready) or not broker().shows_events:
-            return False
-        attempt = store_of(broker()).last_attempt(queue, event_id)  # Unlike the queue, the history has an index.
-        if attempt is None or attempt.final_outcome is not None:
-            return False
-        found = broker().find(queue, event_id)
-        return found is not None and found.state is not EventState.DEAD
+    def _blocks(self, run: PreviousRun, state: RunState) -> bool:
+        if state is RunState.UNFINISHED:
+            _last_seen[run] = self._now
+        return must_wait(state, self._now, run.next_due.timestamp(), _last_seen.get(run, 0.0))

@@ -31,7 +31,7 @@ from postroom.extend import (
 )
 
 from .changes import ScheduleEvent
-from .previous_runs import PreviousRuns
+from .previous_runs import PreviousRun, PreviousRuns, previous_run
 from .publishing import due_times, problem_of
 from .store import ScheduleState, ScheduleStore, StoredSchedule, Version
 
@@ -68,7 +68,9 @@ def _enqueue_batch(
     store: ScheduleStore, batch: list[tuple[StoredSchedule, Version]], now: datetime, previous: PreviousRuns
 ) -> None:
     messages: defaultdict[str, list[Message]] = defaultdict(list)
-    advanced = [_advance(schedule, now, previous, messages) for schedule, _ in batch]
+    runs = {schedule.name: _previous_run(schedule) for schedule, _ in batch}
+    blocking = previous.blocking(runs.values())
+    advanced = [_advance(schedule, now, runs[schedule.name] in blocking, messages) for schedule, _ in batch]
     for queue, outgoing in messages.items():
         send_messages(queue, outgoing, outbox=False)
     for (before, version), after in zip(batch, advanced, strict=True):
@@ -76,8 +78,17 @@ def _enqueue_batch(
             store.update(after.name, partial(_carry_over, before, after))
 
 
+def _previous_run(schedule: StoredSchedule) -> PreviousRun | None:
+    if schedule.latest is None:
+        return None
+    try:
+        return previous_run(schedule.job, schedule.times, tick_id(schedule.name, schedule.latest), schedule.latest)
+    except Exception:  # noqa: BLE001 - ``_advance`` meets the same error, and stores it as the schedule's problem
+        return None
+
+
 def _advance(
-    schedule: StoredSchedule, now: datetime, previous: PreviousRuns, messages: defaultdict[str, list[Message]]
+    schedule: StoredSchedule, now: datetime, is_blocked: bool, messages: defaultdict[str, list[Message]]
 ) -> StoredSchedule:
     """Adds a schedule's events to ``messages``, by their queue, and returns the schedule as it is afterwards."""
     assert schedule.next is not None
@@ -85,8 +96,10 @@ def _advance(
     try:
         queue = find_route(schedule.job)
         due, following = due_times(schedule.times, schedule.next, now, now)
-        if previous.is_unfinished(schedule, queue):
+        if is_blocked:
             return replace(schedule, problem="", retry_at=min(retry_at, following.timestamp()))
+        if schedule.times.missed != "all":
+            due = due[-1:]  # Several would run beside each other.
         payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
         outgoing = [message_for(schedule, tick_id(schedule.name, time)) for time in due]
     except Exception as error:  # A deploy may mend it. The others must not wait for that.
