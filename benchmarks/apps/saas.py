@@ -12,7 +12,8 @@ from pathlib import Path
 
 from postroom import Schedules, job, write_output
 from postroom.base.schedules.schedule_times import Schedule
-from postroom.extensions.schedules.store import ScheduleStore, StoredSchedule
+from postroom.extensions.schedules.changes import StoredSchedule
+from postroom.extensions.schedules.store import ScheduleStore
 from testbed.descriptors import open_files
 
 schedules = Schedules()

@@ -3,10 +3,11 @@ meaning in each kind."""
 
 from enum import Enum, auto
 
-from postroom.base.wire.reserved_names import CELERY_RESULTS, SCHEDULES
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.base.wire.stream import is_stream
 
 from .results import OUTPUT, Row
+from .schedule_rows import SCHEDULE_QUEUES
 from .states import NOT_ENDED, NOT_KEPT, FlowState, ResultState
 
 
@@ -22,7 +23,7 @@ class RowKind(Enum):
     CELERY = auto()
     """A result of Celery's backend, or a row of a chord."""
     SCHEDULE = auto()
-    """A schedule that was set at run time."""
+    """A schedule that was set at run time, its marks, or a pending change."""
     DOCUMENT = auto()
     """A value of ``Documents``."""
 
@@ -34,7 +35,7 @@ def kind_of(queue: str, row: Row, is_declared_flow: bool = False) -> RowKind:
         return RowKind.DOCUMENT
     if queue == CELERY_RESULTS:
         return RowKind.CELERY
-    if queue == SCHEDULES:
+    if queue in SCHEDULE_QUEUES:
         return RowKind.SCHEDULE
     if row.step.startswith(OUTPUT):
         return RowKind.OUTPUT

@@ -25,6 +25,7 @@ MARKS_RETENTION: Final = 30 * 86400.0
 
 _MARKS: Final = f"{SCHEDULES}:marks"
 _PENDING: Final = f"{SCHEDULES}:pending"
+SCHEDULE_QUEUES: Final = (SCHEDULES, _MARKS, _PENDING)
 _NO_STATE: Final = 103
 _LAST_CHARACTER: Final = "\U0010ffff"
 

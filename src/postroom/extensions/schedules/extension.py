@@ -10,10 +10,11 @@ from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import PostroomError
 from postroom.extend import Extension, Handler, PlannedSchedule, find_queue, queue_json_publish, send_messages
 from postroom.extensions.results.outcomes import check_table
+from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleState
 
-from .changes import ScheduleEvent
+from .changes import ScheduleEvent, StoredSchedule
 from .publishing import queue_and_event
-from .store import FOR_EVER, ScheduleState, ScheduleStore, StoredSchedule
+from .store import ScheduleStore
 from .worker import message_for
 
 log = logging.getLogger("postroom")

@@ -25,9 +25,9 @@ from postroom.extend import (
 )
 from postroom.extensions.calls.definition import definition_of
 
-from .changes import ScheduleEvent
+from .changes import ScheduleEvent, StoredSchedule
 from .extension import RunTimeSchedules, run_now
-from .store import ScheduleStore, StoredSchedule
+from .store import ScheduleStore
 from .worker import consume, message_for
 
 MAX_NAME_LENGTH: Final = 80

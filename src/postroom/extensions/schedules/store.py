@@ -13,8 +13,6 @@ from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleRows, Sc
 
 from .changes import Marks, ScheduleEvent, StoredSchedule, changed, marked
 
-__all__ = ["FOR_EVER", "ScheduleState", "ScheduleStore", "StoredSchedule", "Version", "decode_event"]
-
 PAGE_SIZE: Final = 1000
 
 Version = str

@@ -29,11 +29,12 @@ from postroom.extend import (
     queue_json_publish,
     send_messages,
 )
+from postroom.extensions.results.schedule_rows import ScheduleState
 
-from .changes import ScheduleEvent
+from .changes import ScheduleEvent, StoredSchedule
 from .previous_runs import PreviousRun, PreviousRuns, previous_run
 from .publishing import due_times, problem_of
-from .store import ScheduleState, ScheduleStore, StoredSchedule, Version
+from .store import ScheduleStore, Version
 
 log = logging.getLogger("postroom")
 
