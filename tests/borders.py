@@ -22,6 +22,11 @@ NAMES_ANY_MODULE = {
 NO_IMPORT = {"startswith", "is_installed", "getLogger"}
 """Functions that take a module's name without importing it."""
 
+HAVE_SQL_FOR_RESULTS = ("extensions.results", "brokers", "extensions.output.rows")
+RESULTS_SQL = re.compile(r"\b(FROM|INTO|UPDATE|JOIN) (postroom[._])?results\b")
+RESULTS_TABLE_NAMES = {"table", "_table", "results", "call_async"}
+"""The names by which a ``ResultsTable`` is called."""
+RESULTS_THREAD_METHODS = {"change_and_check", "change_and_check_async"}
 KNOWS_SUFFIXES = "postroom.base.wire.flow_queues"
 SUFFIXES = {".steps", ".signals"}
 
@@ -76,6 +81,7 @@ def violations(source):
     """Yields a sentence for each breach of a rule."""
     public = listed(FOR_USERS, FOR_PROGRAMS)
     for module in source.trees:
+        yield from _uses_of_results(module, source.trees[module])
         yield from _uses_of_suffixes(module, source.trees[module])
         is_app = is_in(module, APPS)
         for named in source.named_in_strings(module) if module not in NAMES_ANY_MODULE else ():
@@ -87,6 +93,27 @@ def violations(source):
             is_door = origin == "postroom.extend" and module == EXTENSION_OF_THE_APPS
             if not (is_in(origin, APPS) or is_door or (origin in public and name in {"", *public[origin]})):
                 yield f"{module} imports {origin}.{name}, but the bundled apps may use only public names"
+
+
+def _uses_of_results(module, tree):
+    if any(is_in(module, package) for package in HAVE_SQL_FOR_RESULTS):
+        return
+    for node in ast.walk(tree):
+        has_sql = isinstance(node, ast.Constant) and RESULTS_SQL.search(str(node.value))
+        if has_sql or (_runs_statement(node) and not is_in(module, "base.databases")):
+            yield f"{module}:{node.lineno} has a statement for the table results: use a store of extensions.results"
+
+
+def _runs_statement(node):
+    """Returns whether this calls a ``ResultsTable``, which takes a statement, its values, and True or False."""
+    if not isinstance(node, ast.Call) or not node.args:
+        return False
+    name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
+    last = node.args[-1]
+    ends_with_flag = isinstance(last, ast.Constant) and isinstance(last.value, bool)
+    if name in RESULTS_TABLE_NAMES:
+        return ends_with_flag and len(node.args) <= 3
+    return name in RESULTS_THREAD_METHODS
 
 
 def _uses_of_suffixes(module, tree):
