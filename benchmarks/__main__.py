@@ -13,7 +13,7 @@ BENCHES = {
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
     " (rows: rates, neighbour, cost)",
-    "saas": "measures 100,000 schedules that are set at run time, and the output of jobs (rows: schedules, output)",
+    "saas": "measures 100,000 run-time schedules, and the output of jobs (rows: schedules, output, view)",
     "bulk": "compares enqueue_many of a job with queue_json_publish_many",
     "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",
     "celery": "compares Celery's tasks on Postroom with Celery's worker and potatoq (rows: empty, orm, size)",

@@ -12,7 +12,7 @@ from testbed.scene import ROOT, Scene, scene, until
 from testbed.waiting import PATIENCE
 
 APP = "benchmarks.apps.saas"
-ROWS = dict.fromkeys(("schedules", "output"))
+ROWS = dict.fromkeys(("schedules", "output", "view"))
 
 
 def run(broker: str, short: bool = False, row: str | None = None) -> Result:
@@ -25,11 +25,13 @@ def run(broker: str, short: bool = False, row: str | None = None) -> Result:
             _measure_schedules(result, here, consumer.pid, scale=100 if short else 1)
         if row in (None, "output"):
             _measure_output(result, here, readers=10 if short else 200)
+        if row in (None, "view") and broker == "postgresql":
+            _measure_view(result, here)
     return result
 
 
-def _figures(here: Scene, *arguments: object) -> dict[str, float]:
-    command = [sys.executable, "-m", APP, *map(str, arguments)]
+def _figures(here: Scene, *arguments: object, app: str = APP) -> dict[str, float]:
+    command = [sys.executable, "-m", app, *map(str, arguments)]
     return json.loads(subprocess.check_output(command, cwd=ROOT, env=here.environment()))
 
 
@@ -40,6 +42,14 @@ def _measure_output(result: Result, here: Scene, readers: int) -> None:
     result.note(many_readers={name: round(value, 2) for name, value in many.items()})
     result.at_most("connections_of_many", many["connections"], one["connections"] + 4)
     result.at_most("missing", one["missing"] + many["missing"], 0)
+
+
+def _measure_view(result: Result, here: Scene) -> None:
+    one = _figures(here, 1, app="benchmarks.apps.output_view")
+    many = _figures(here, 100, app="benchmarks.apps.output_view")
+    result.note(view_connections_of_one=one["connections"])
+    result.at_most("view_connections_of_100", many["connections"], one["connections"])
+    result.at_most("view_incomplete", one["incomplete"] + many["incomplete"], 0)
 
 
 def _measure_schedules(result: Result, here: Scene, consumer: int, scale: int) -> None:

@@ -16,7 +16,7 @@ from fastapi.responses import FileResponse, StreamingResponse
 from pydantic import BaseModel, Field, SecretStr
 
 from postroom import Schedules, around_consume, around_publish, configure, cron, current_event, job, write_output
-from postroom.errors import DeclarationError, PostroomError
+from postroom.errors import DeclarationError, JobFailed, PostroomError
 
 configure(
     app="app",
@@ -132,9 +132,12 @@ async def read_answer(
             # The id contains the tenant, so nobody reads another tenant's answer.
             async for chunk in answer.output(f"{tenant}-{answer_id}", after=last_event_id):
                 yield f"id: {chunk.position}\nevent: {chunk.kind}\ndata: {json.dumps(chunk.value)}\n\n"
-            yield "event: done\ndata: null\n\n"
+            ending = "done"
+        except JobFailed as error:
+            ending = "cancelled" if error.outcome == "cancelled" else "failed"
         except PostroomError:
-            yield "event: failed\ndata: null\n\n"
+            ending = "failed"
+        yield f"event: {ending}\ndata: null\n\n"
 
     return StreamingResponse(events(), media_type="text/event-stream")
 

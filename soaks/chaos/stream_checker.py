@@ -35,7 +35,8 @@ def time_missed(round: Round) -> Findings:
 
 
 def output(round: Round) -> Findings:
-    """After the end of a job or a flow, its output has each chunk once and in order. No fault is an excuse."""
+    """After the end of a job or a flow, its output has each chunk of the runs that count once and in order, and
+    no other. No fault is an excuse."""
     for event, schedule in {tick.event: tick.schedule for tick in round.ticks}.items():
         chunks = round.state.outputs.get(event)
         if schedule in OUTPUTS and chunks != OUTPUTS[schedule]:

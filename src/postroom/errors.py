@@ -123,10 +123,12 @@ class JobFailed(PostroomError):
 
     Attributes:
         reason (str): Which of these happened. For a dead letter, it has the last error.
+        outcome (str): ``failed``, ``cancelled`` or ``dropped``, as in the job's status.
     """
 
-    def __init__(self, message: str, reason: str = "") -> None:
+    def __init__(self, message: str, reason: str = "", outcome: str = "failed") -> None:
         super().__init__(message)
+        self.outcome = outcome
         self.reason = reason
 
 

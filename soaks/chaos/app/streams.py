@@ -4,7 +4,7 @@ import contextlib
 import time
 from datetime import datetime
 
-from postroom import Run, Schedules, Secret, current_event, event_status, flow, job, write_output
+from postroom import Run, Schedules, Secret, StepFailed, current_event, event_status, flow, job, write_output
 from soaks.chaos.history import ScheduleSet, Ticked, Trouble, chunks_of, write
 from soaks.chaos.plan import STREAM_CONCURRENCY, STREAM_INTERVAL, STREAMING_FLOW, STREAMING_JOB
 from soaks.chaos.workloads import PlannedError
@@ -34,6 +34,9 @@ def streaming_flow(run: Run, password: Secret) -> None:
     write_output("beginning")
     run.step(write_part, event, "first", password)
     write_output("middle")
+    with contextlib.suppress(StepFailed):
+        run.options(max_attempts=1).step(write_and_fail)
+    run.step(write_only_at_first, event)
     run.step(write_part, event, "second", password)
     write_output("end")
     run.step(record_tick, event)
@@ -54,6 +57,19 @@ def write_part(event: str, part: str, password: Secret) -> None:
         (folder() / f"failed-{event}-{part}").touch(exist_ok=False)
         raise PlannedError("the first run")
     write_output(last)
+
+
+def write_and_fail() -> None:
+    write_output("void")
+    time.sleep(PAUSE)
+    raise PlannedError("every run")
+
+
+def write_only_at_first(event: str) -> None:
+    """Fails after a chunk. The run that succeeds writes nothing."""
+    with contextlib.suppress(FileExistsError):
+        (folder() / f"failed-{event}-silent").touch(exist_ok=False)
+        write_and_fail()
 
 
 def record_tick(event: str) -> None:

@@ -3,6 +3,7 @@
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from threading import Lock
 from typing import Any, Final, Literal
 
 import msgspec
@@ -13,9 +14,9 @@ from postroom.base.wire.values import ANY
 from postroom.errors import BrokerError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import Route, current
 from postroom.extensions.result_wait import ResultWait
+from postroom.extensions.results.output_rows import PAGE_SIZE, Batch, Entry, OutputRows, Restart
 from postroom.extensions.results.results import results
 
-from .output.rows import PAGE_SIZE, Batch, OutputRows
 from .output.writer import TRUNCATED
 
 POLL_SHARE: Final = 0.1
@@ -26,6 +27,9 @@ END_CHECK_INTERVAL: Final = 0.2
 UNKNOWN_TIMEOUT: Final = 30.0
 """Seconds without a chunk after which a reader makes sure that the event exists."""
 
+_lookups: Final = Lock()
+"""The readers of a process take turns to look their events up, so that many need no more connections than one."""
+
 _POSITION: Final = re.compile(r"(\d{1,15})-(\d{1,15})-(\d{1,15})", re.ASCII)
 _split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
@@ -34,8 +38,8 @@ class Chunk(Struct, frozen=True):
     """A piece of output, or a notice about it.
 
     Attributes:
-        kind: ``output`` for a value of ``write_output``. ``restart`` if a retry has started over: discard all that
-            you have read, because the chunks that still count follow. ``truncated`` if output beyond the limit was
+        kind: ``output`` for a value of ``write_output``. ``restart`` if chunks have become void: discard all that
+            you have read, because those that still count follow. ``truncated`` if output beyond the limit was
             discarded here.
         value: What was written, as JSON data. None for a notice.
         position: Pass it as ``after`` to continue after this chunk. It fits the ``id`` of a server-sent event.
@@ -51,7 +55,7 @@ class Output:
 
     def __init__(self, route: Route[Any], function: Callable[..., Any], event_id: str, after: str | None) -> None:
         self._queue = route.name
-        self._wait = ResultWait(route, function, event_id, float("inf"))
+        self._wait = ResultWait(route, function, event_id, float("inf"), _lookups)
         position = _POSITION.fullmatch(after or "0-0-0") if isinstance(after, str | None) else None
         if position is None:
             raise PostroomError(f"after={after!r:.80} is no position in an output: pass the position of a chunk")
@@ -110,7 +114,7 @@ class _Reading:
         self._restart = restart
         self._index = index
         self._has_output = item > 0
-        self._valid_sources: dict[str, str] = {}
+        self._valid_tokens: dict[str, str] = {}
         self._unread_restart = 0
         self._has_more = True
         self._has_ended = False
@@ -155,23 +159,23 @@ class _Reading:
             raise error
         self._has_more = False
 
-    def chunks_in(self, page: list[Batch]) -> Iterator[Chunk]:
-        for batch in page:
-            if batch.count == 0:
-                self._note_restart(batch)
+    def chunks_in(self, page: list[Entry]) -> Iterator[Chunk]:
+        for entry in page:
+            if isinstance(entry, Restart):
+                self._note_restart(entry)
         if self._unread_restart > self._restart:
             yield from self._start_over()
             return
-        for batch in page:
-            if self._valid_sources.get(batch.part, batch.source) == batch.source:
-                yield from self._chunks_of(batch)
-            self.item, self._index = batch.item + 1, 0
+        for entry in page:
+            if isinstance(entry, Batch) and self._valid_tokens.get(entry.part, entry.token) == entry.token:
+                yield from self._chunks_of(entry)
+            self.item, self._index = entry.item + 1, 0
         self._has_more = len(page) == PAGE_SIZE
         self.is_over = self._has_ended and not self._has_more
 
-    def _note_restart(self, restart: Batch) -> None:
+    def _note_restart(self, restart: Entry) -> None:
         if restart.item > self._unread_restart:
-            self._valid_sources[restart.part] = restart.source
+            self._valid_tokens[restart.part] = restart.token
             self._unread_restart = restart.item
 
     def _start_over(self) -> Iterator[Chunk]:

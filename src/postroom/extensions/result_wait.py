@@ -11,6 +11,7 @@ right after the commit of the last attempt.
 
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any, Final
 
@@ -42,11 +43,18 @@ _STILL: Final = {
 
 
 class ResultWait:
-    """One call of ``result`` or ``aresult``, whose exceptions it raises."""
+    """One call of ``result`` or ``aresult``, whose exceptions it raises. ``lookups`` is held while it uses any
+    connection but that of the table ``results``."""
 
     def __init__(
-        self, route: Route[Any], function: Callable[..., Any], event_id: str, timeout: float | timedelta
+        self,
+        route: Route[Any],
+        function: Callable[..., Any],
+        event_id: str,
+        timeout: float | timedelta,
+        lookups: AbstractContextManager[object] | None = None,
     ) -> None:
+        self._lookups = lookups or nullcontext()
         self._job, self._given_id = route.job, event_id
         event_id = id_for_job(route.job, event_id)
         self._queue, self._function, self.event_id = route.name, function, event_id
@@ -103,7 +111,7 @@ class ResultWait:
     def check_exists(self, has_run: bool) -> None:
         """Raises ResultTimeout if the event is nowhere to be found. RabbitMQ cannot show the retry of an event that
         ``has_run``."""
-        facts = locate(broker(), self._queue, self.event_id)
+        facts = self._locate()
         may_wait_unseen = has_run and facts.outcome is None and not broker().shows_events
         if facts.state is EventState.UNKNOWN and not may_wait_unseen:
             raise ResultTimeout(f"{self._what} has no output: {_whereabouts(facts)}")
@@ -133,14 +141,20 @@ class ResultWait:
         this returns None, or with ``is_last`` raises ResultTimeout."""
         if not is_last and not self._may_have_ended():
             return None
-        facts = locate(broker(), self._queue, self.event_id)
+        facts = self._locate()
         if facts.state is EventState.DONE:
             return facts.stored
         if facts.outcome not in (None, Outcome.SUCCEEDED):
-            raise JobFailed(f"{self._what} has no result: {facts.error or facts.outcome}", facts.error)
+            raise JobFailed(
+                f"{self._what} has no result: {facts.error or facts.outcome}", facts.error, str(facts.outcome)
+            )
         if is_last:
             raise self._timed_out(facts)
         return None
+
+    def _locate(self) -> EventFacts:
+        with self._lookups:
+            return locate(broker(), self._queue, self.event_id)
 
     def _may_have_ended(self) -> bool:
         stored = outcomes.stored_outcome(broker(), self._queue, self.event_id)
@@ -149,9 +163,8 @@ class ResultWait:
         if time.monotonic() - self._history_read < MAX_POLL_INTERVAL:
             return False
         self._history_read = time.monotonic()
-        recorded = in_history(
-            broker(), self._queue, self.event_id
-        )  # A command that lacks the application writes no row.
+        with self._lookups:  # A command that lacks the application writes no row.
+            recorded = in_history(broker(), self._queue, self.event_id)
         return recorded is not None and recorded.outcome is not Outcome.SUCCEEDED
 
     def _timed_out(self, facts: EventFacts) -> ResultTimeout:

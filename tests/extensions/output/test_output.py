@@ -1,16 +1,34 @@
 """The output of jobs and flows, as their readers get it."""
 
 import asyncio
+from contextlib import suppress
+from contextvars import copy_context
+from hashlib import blake2b
 from itertools import islice
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from postroom import AsyncRun, Run, current_event, flow, job, notify_flow, write_output
+from postroom import (
+    AsyncRun,
+    Retry,
+    Run,
+    StepFailed,
+    current_event,
+    flow,
+    job,
+    notify_flow,
+    rewind_flow,
+    write_output,
+)
 from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
+from postroom.extend import current_attempt
 from postroom.extensions import output_reader
 from postroom.extensions.output import writer
+from postroom.extensions.results.output_rows import JOB, OutputRows, Part
+from postroom.extensions.results.results import results
+from postroom.extensions.results.states import ResultState
 from tests.extensions.conftest import SAAS
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -82,10 +100,18 @@ def write_and_fail(name: str) -> None:
     write_output(f"{name} ends")
 
 
+def write_only_to_fail(name: str) -> None:
+    if FAILURES.get(name, 0):
+        FAILURES[name] -= 1
+        write_output("wrong")
+        raise ValueError("no luck")
+
+
+ACTIONS = ["write", "step", "each", "sleep", "wait", "silent step", "silent each", "caught step", "caught each"]
+
+
 @settings(derandomize=True, max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
-@given(
-    st.lists(st.tuples(st.sampled_from(["write", "step", "each", "sleep", "wait"]), st.integers(0, 2)), max_size=7)
-)
+@given(st.lists(st.tuples(st.sampled_from(ACTIONS), st.integers(0, 2)), max_size=7))
 def test_a_flow_shows_each_chunk_once_to_a_reader_that_follows_it(postroom, program):
     """The reader continues from its position at each wait. Steps fail, and the flow is replayed."""
     if not hasattr(postroom, "story"):
@@ -99,6 +125,13 @@ def test_a_flow_shows_each_chunk_once_to_a_reader_that_follows_it(postroom, prog
                     run.step(write_and_fail, str(number))
                 elif action == "each":
                     run.each(write_and_fail, [str(number)])
+                elif action.startswith(("silent", "caught")):
+                    limited = run.options(max_attempts=1 if action.startswith("caught") else 3)
+                    with suppress(StepFailed):
+                        if action.endswith("step"):
+                            limited.step(write_only_to_fail, str(number))
+                        else:
+                            limited.each(write_only_to_fail, [str(number)])
                 elif action == "sleep":
                     run.sleep(1)
                 else:
@@ -143,6 +176,149 @@ def test_an_async_flow_gets_the_output_of_its_jobs_and_continues_after_a_restart
     assert values == [part.format(number) for number in (1, 2) for part in parts]
 
 
+def stored_output(queue, event_id):
+    return OutputRows(results(queue).table, queue, event_id)
+
+
+def write_as_another_process(queue, event_id, part):
+    """Stores a chunk as an attempt does that is killed afterwards, or that runs at the same time."""
+    rows = stored_output(queue, event_id)
+    if not rows.begin(part):
+        rows.restart(part, "other")
+    rows.add(rows.next_item(), part, "other", [b'"wrong"'])
+
+
+@pytest.mark.parametrize("error", [ValueError("no luck"), Retry(after=1)])
+def test_an_attempt_that_is_retried_is_void_before_the_next_one_begins(postroom, error):
+    @job(keep_results=60)
+    def answer() -> None:
+        if FAILURES.pop("answer", 0):
+            write_output("wrong")
+            raise error
+
+    FAILURES["answer"] = 1
+    event_id = answer.enqueue()
+    assert list(answer.output(event_id)) == []
+    entries = stored_output("answer", event_id).page(0)
+    assert [entry.token for entry in entries] == ["void"]  # Only the failed attempt itself deletes its batches.
+
+
+def test_a_silent_attempt_voids_what_a_killed_one_has_left(postroom):
+    owners = []
+
+    @job(keep_results=60)
+    def answer() -> None:
+        if current_event().attempt == 1:
+            write_as_another_process("answer", current_event().id, JOB)
+            raise ValueError("killed")
+        owners.append(stored_output("answer", current_event().id).owner(JOB))
+
+    assert list(answer.output(answer.enqueue())) == []
+    assert owners == ["void"]
+
+
+def leave_a_chunk(item: int) -> None:
+    if FAILURES.pop("killed", 0):
+        write_as_another_process("story", "killed", Part("model", item))
+        raise ValueError("killed")
+
+
+@pytest.mark.parametrize(("item", "max_attempts"), [(0, 2), (1, 2), (1, 1)])
+def test_what_a_killed_step_has_left_is_void(postroom, item, max_attempts):
+    @flow
+    def story(run: Run) -> None:
+        named = run.options(name="model", max_attempts=max_attempts)
+        with suppress(StepFailed):
+            if item:
+                named.each(leave_a_chunk, [item])
+            else:
+                named.step(leave_a_chunk, item)
+
+    FAILURES["killed"] = 1
+    assert list(story.output(story.with_options(event_id="killed").enqueue())) == []
+
+
+def test_the_attempt_with_the_result_wins_against_one_that_writes_late(postroom):
+    contexts = []
+
+    @job(keep_results=60)
+    def answer() -> None:
+        if current_event().attempt == 1:
+            contexts.append(copy_context())
+            raise ValueError("timed out")
+        write_output("right")
+        current_attempt().output.flush_in_background()
+        write_as_another_process("answer", current_event().id, JOB)
+        contexts[0].run(write_output, "wrong")
+
+    assert shown(answer.output(answer.enqueue())) == ["right"]
+
+
+def test_an_attempt_writes_nothing_once_another_has_succeeded(postroom):
+    @job(keep_results=60)
+    def answer() -> None:
+        results("answer").set_own(current_event().id, ResultState.DONE, "", b"null")
+        write_output("late")
+
+    assert list(answer.output(answer.enqueue())) == []
+
+
+def test_a_silent_call_replaces_the_output_of_an_earlier_one_with_its_id(postroom):
+    @job(keep_results=60)
+    def answer(words: list[str]) -> None:
+        for word in words:
+            write_output(word)
+
+    for words in (["a"], []):
+        answer.with_options(event_id="same").enqueue(words)
+        postroom.drain()
+        assert shown(answer.output("same")) == words
+
+
+def test_a_rewind_voids_the_output_from_its_step_on(postroom):
+    @flow
+    def story(run: Run) -> None:
+        write_output("before")
+        run.options(name="first").step(write_and_fail, "first")
+        if FAILURES["loud"]:
+            run.options(name="second").step(write_and_fail, "second")
+        write_output(f"loud: {FAILURES['loud']}")
+        run.wait_for("go")
+
+    FAILURES["loud"] = 1
+    flow_id = story.enqueue()
+    seen = until_it_waits(story.output(flow_id))
+    FAILURES["loud"] = 0
+    rewind_flow(story, flow_id, "second")
+    seen += until_it_waits(story.output(flow_id, seen[-1].position))
+    assert shown(seen) == ["before", "first begins", "first ends", "loud: 0"]
+
+
+def test_output_of_release_0_5_is_read(postroom):
+    @job(keep_results=60)
+    def answer() -> None: ...
+
+    event_id = answer.enqueue()
+    postroom.drain()
+    key = blake2b(b"job", digest_size=12).hexdigest()
+    assert JOB.key == key
+    results("answer").add(event_id, f"!|{key}", 0, 0, "", b"null")
+    for item, (count, token, body) in enumerate([(1, "A", b'["wrong"]'), (0, "B", b"[]"), (1, "B", b'["a"]')], 1):
+        results("answer").add(event_id, "!|", item, count, f"{key} {token}", body)
+    assert shown(answer.output(event_id)) == ["a"]
+
+
+def test_a_cancel_is_told_from_a_failure(postroom):
+    @job(keep_results=60)
+    def answer() -> None: ...
+
+    event_id = answer.enqueue()
+    answer.cancel(event_id)
+    with pytest.raises(JobFailed) as raised:
+        list(answer.output(event_id))
+    assert raised.value.outcome == "cancelled"
+
+
 def test_output_beyond_the_limit_is_discarded_and_the_job_succeeds(postroom, monkeypatch, caplog):
     monkeypatch.setattr(writer, "MAX_OUTPUT_BYTES", 10)
 
@@ -156,8 +332,11 @@ def test_output_beyond_the_limit_is_discarded_and_the_job_succeeds(postroom, mon
 
 
 def test_mistakes_say_what_to_do(postroom):
+    attempts = []
+
     @job
     def unkept() -> None:
+        attempts.append(current_event().attempt)
         write_output("a")
 
     @job(keep_results=60)
@@ -167,6 +346,7 @@ def test_mistakes_say_what_to_do(postroom):
         unkept.output(unkept.enqueue())
     with pytest.raises(DeclarationError, match="keep_results=3600"):
         postroom.drain()
+    assert attempts == [1]
     with pytest.raises(WrongPayload, match="a chunk of output is not JSON"):
         write_output(object())
     with pytest.raises(PostroomError, match="is no position"):

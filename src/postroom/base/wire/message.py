@@ -60,6 +60,11 @@ class Message(Struct, gc=False):
         """The ``Delivery.epoch`` of an event that a consumer has passed to a worker or a hook. It is never stored."""
         return ""
 
+    @property
+    def is_repeated(self) -> bool:
+        """Whether an event that a consumer has passed to a worker may have had an attempt before."""
+        return False
+
 
 _CROCKFORD = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _PAIRS = [first + second for first in _CROCKFORD for second in _CROCKFORD]

@@ -227,7 +227,8 @@ class InlineConsumer:
         items = []
         for place, event in enumerate(events, 1):
             message, epoch = event.delivery.message, event.delivery.epoch
-            items.append(Item(message.id, message.body, message.headers, message.published, place, epoch))
+            returns = event.delivery.returns
+            items.append(Item(message.id, message.body, message.headers, message.published, place, epoch, returns))
         slot, runner = self._slot, report.runner
         if runner.kind.is_async:
             self._scoreboard.mark_all([item.place for item in items], SENT)

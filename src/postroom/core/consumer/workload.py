@@ -128,7 +128,8 @@ class Workload:
             taken[place] = event
             event.state, event.progress, event.void = InFlightState.RUNNING, None, False  # it may run again
             message, epoch = event.delivery.message, event.delivery.epoch if self.has_same_broker else ""
-            items.append(Item(message.id, message.body, message.headers, message.published, place, epoch))
+            returns = event.delivery.returns
+            items.append(Item(message.id, message.body, message.headers, message.published, place, epoch, returns))
         self._latest_place = place
         self.scoreboard.mark_all([item.place for item in items], SENT)
         self.load[queue] += len(items)

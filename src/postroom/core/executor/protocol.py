@@ -26,6 +26,7 @@ from postroom.base.settings import HistoryOptions
 from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
+from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Headers, Message
@@ -45,7 +46,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 25
+PROTOCOL = 26
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -244,11 +245,19 @@ class LogFailure(Struct, tag=32, array_like=True):
     fields: dict[str, Any]
 
 
+_OF_EARLIER_ATTEMPTS = frozenset({h.GENERATION, h.ATTEMPTS, h.SUSPECT})
+
+
 class Item(Message, array_like=True, gc=False):
     """An event that is sent to the executor. Both sides identify it by ``place``, its index on the scoreboard."""
 
     place: int
     epoch: str = ""
+    returns: int = 0
+
+    @property
+    def is_repeated(self) -> bool:
+        return self.returns > 0 or not _OF_EARLIER_ATTEMPTS.isdisjoint(self.headers)
 
 
 class RecordBurial(Struct, tag=27, array_like=True):

@@ -154,13 +154,12 @@ class QueueRunner:
         rules = self._assignment.for_event(item.headers).retry_rules
         failed = failure(self.name, item.place, error, seconds, rules, bool(own and own.checkpointed))
         failed.steps = None if own is None else own.steps
-        if own is not None and own.output is not None:
-            with suppress(TimeoutError):
-                off_the_loop(own.output.close)
         if failed.steps is not None and failed.step and isinstance(error, StepFailed):
             failed.steps.error_type = error.error
         if own is not None and failed.kind is FailureKind.FAILED:
             failed.max_attempts = failed.max_attempts or own.max_attempts
+        if own is not None:
+            self._close_output(own, item, failed)
         try:
             for extension in self._select(Extension.on_failure, item.headers):
                 extension.on_failure(self.name, item, error, failed)
@@ -168,6 +167,16 @@ class QueueRunner:
         except Retry as retry:
             return failure(self.name, item.place, retry, seconds, {}, failed.checkpointed)
         return failed
+
+    def _close_output(self, attempt: Attempt, item: Item, failed: Failed) -> None:
+        attempt.has_failed = True
+        if attempt.output is None:
+            return
+        max_attempts = failed.max_attempts or self._assignment.for_event(item.headers).route.max_attempts
+        is_exhausted = failed.kind is FailureKind.FAILED and attempt.events[0].attempt >= max_attempts
+        is_last = is_exhausted or failed.kind is FailureKind.BURY or is_acknowledged(item, failed, time.time())
+        with suppress(TimeoutError):
+            off_the_loop(partial(attempt.output.close, is_retried=not is_last))
 
     def _report_if_ended(self, item: Item, failed: Failed) -> None:
         """Calls the extensions' ``on_ended`` if the consumer will neither retry nor bury the event."""

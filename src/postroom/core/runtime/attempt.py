@@ -8,7 +8,7 @@ from types import CodeType, FrameType
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message, new_id
@@ -21,7 +21,8 @@ class BufferedOutput(Protocol):
     @property
     def is_flushed(self) -> bool: ...
     def flush(self) -> None: ...
-    def close(self) -> None: ...
+    def void(self) -> None: ...
+    def close(self, is_retried: bool) -> None: ...
 
 
 class Attempt(Struct, eq=False):
@@ -54,10 +55,16 @@ class Attempt(Struct, eq=False):
     log_characters: int = 0
     steps: StepReport | None = None
     output: BufferedOutput | None = None
+    started: float = field(default_factory=time.time)
+    has_failed: bool = False
 
     def flush_output(self) -> None:
         if self.output is not None:
             self.output.flush()
+
+    def void_output(self) -> None:
+        if self.output is not None:
+            self.output.void()
 
     @property
     def has_unflushed_output(self) -> bool:

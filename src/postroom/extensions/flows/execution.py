@@ -4,6 +4,7 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
 from hashlib import blake2b
@@ -23,8 +24,9 @@ from postroom.base.wire.steps import StepFailure
 from postroom.base.wire.values import ANY, ValueType
 from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extend import Attempt, PublishOptions, current
-from postroom.extensions.output.writer import Part
+from postroom.extensions.output.writer import Destination
 from postroom.extensions.results.outcomes import declared_result_type
+from postroom.extensions.results.output_rows import Part
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 
@@ -53,6 +55,9 @@ RESERVE_TIMEOUT: Final = 1.0
 
 MAX_CAUGHT: Final = 100
 """How many failed steps one attempt reports."""
+
+_step_name: ContextVar[str] = ContextVar("postroom_step_name", default="")
+"""The latest step in this context. A thread that outlives its step keeps that step's name."""
 
 _PAST_FAILURES: Final = frozenset({h.ATTEMPTS, h.CRASHES, h.SUSPECT})
 
@@ -173,14 +178,14 @@ class Execution:
             with suppress(LeaveFunction):
                 self.refuse("has returned while one of its steps was running in another task: await that task")
 
-    def output_part(self) -> Part | None:
-        """Returns the part of the flow's output to which the caller writes a chunk."""
+    def output_destination(self) -> Destination | None:
+        """Returns where in the flow's output the caller writes a chunk."""
         if is_inside_step():
-            return Part(f"step {self._latest_operation}")
+            return Destination(Part(_step_name.get()), partial(self.journal.awaits_output, _step_name.get()))
         if self.has_left:  # A ``finally`` block also runs when the flow is suspended.
             return None
         self._chunks_written += 1
-        return Part(f"turn {self.journal.record.turn}", self._chunks_written)
+        return Destination(Part(turn=self.journal.record.turn), self.journal.is_holder, self._chunks_written)
 
     def refuse(self, what: str) -> NoReturn:
         self._leave = self._leave or LeaveFunction(DeclarationError(f"{self._flow} {what}"))
@@ -256,6 +261,7 @@ class Execution:
         while row is not None and row.state == StepState.CANCELLED and not self.is_cancelled:
             name, row = self._history.next_step(call)  # since a deploy, the cancellation is raised elsewhere
         self._latest_operation = name
+        _step_name.set(name)
         step = Step(name, call, result_type(function), options, once, row)
         if row is not None and row.state == StepState.BEGUN:
             step.row, step.source, step.key, step.has_begun = None, source_in(row.source), row.body.decode(), True
@@ -379,6 +385,7 @@ class Execution:
         if step.once and (result := result_despite_failure(self.definition.using, self._key(step), step.key)):
             self.finish(step, result)
             return
+        self._attempt.void_output()
         failure = failure_of(error)
         body = msgspec.json.encode(failure)
         step.row = self.journal.checkpoint(step.name, StepState.FAILED, step.source.text(), body)

@@ -24,6 +24,7 @@ from postroom.extend import (
     find_queue,
 )
 from postroom.extensions.results.outcomes import check_table
+from postroom.extensions.results.output_rows import Part
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
@@ -70,6 +71,8 @@ class Flows(Extension):
         key = step_key_in(message)
         parent = FlowStore(key.queue)
         if parent.wants(key):
+            if message.is_repeated:
+                parent.output(key.flow).void(Part(key.step, key.item))
             return
         child = FlowStore(queue).load(message.id) if has_flow(queue) else None
         if child is None or (child.state is FlowState.DEAD and child.runner not in ("", token_of(message))):
@@ -77,7 +80,7 @@ class Flows(Extension):
             raise Drop(f"flow {key.flow} of {key.queue} has the result of this step, or no longer waits for it")
 
     async def admit_async(self, queue: str, message: Message) -> None:
-        if h.STEP not in message.headers or not await step_worker.is_surely_awaited(message):
+        if h.STEP not in message.headers or message.is_repeated or not await step_worker.is_surely_awaited(message):
             await super().admit_async(queue, message)
 
     def on_result(self, attempt: Attempt, result: Any) -> None:

@@ -23,7 +23,7 @@ from postroom.base.wire.steps import StepReport
 from postroom.base.wire.values import StoredValue
 from postroom.errors import BrokerError
 from postroom.extend import Attempt
-from postroom.extensions.results.results import MAX_RETENTION, Row
+from postroom.extensions.results.results import MAX_RETENTION, Results, Row
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from . import exactly_once, waits
@@ -101,6 +101,8 @@ class Journal:
             self._leave_if_deleted()
         if before is not None and before.state is FlowState.DEAD:
             self._forget_late_failures()
+        if before is not None and before.state in (FlowState.RUNNING, FlowState.DEAD):
+            self._void_unfinished_output(steps)
 
     @property
     def record(self) -> Record:
@@ -145,6 +147,24 @@ class Journal:
             self._results.forget_failed_items(self.id, last.step)
             for key in [key for key, row in rows.items() if row.step == last.step and row.state == StepState.FAILED]:
                 del rows[key]
+
+    # Output
+
+    def _void_unfinished_output(self, rows: list[Row]) -> None:
+        """Voids the output of the step in which an earlier delivery was killed."""
+        output = self.store.output(self.id)
+        finished = {row.step for row in rows if row.state == StepState.DONE}
+        for part in output.parts():
+            if not part.item and part.step not in finished and self.record.is_current(part.step):
+                output.void(part)
+
+    def is_holder(self, results: Results) -> bool:
+        """Returns whether this delivery still holds the flow. Any thread may call it."""
+        row = results.one(self.id)
+        return row is not None and holds(stored_in(row), self._lease)
+
+    def awaits_output(self, step: str, results: Results) -> bool:
+        return (step, 0) not in self.history.rows and self.is_holder(results)
 
     # Idempotency keys
 

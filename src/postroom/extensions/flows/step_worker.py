@@ -183,6 +183,8 @@ def _for_job(function: Callable[..., Any]) -> StepWorker:
 
 def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
     """Stores the result of a step's event. A ``Failure`` fails the step."""
+    if isinstance(value, Failure):
+        attempt.void_output()
     attempt.flush_output()
     key = step_key_in(attempt.messages[0])
     store = FlowStore(key.queue, epoch=attempt.messages[0].epoch)

@@ -24,6 +24,7 @@ from postroom.base.wire.step_key import StepKey, item_id
 from postroom.extend import Broker
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
+from postroom.extensions.results.output_rows import OutputRows, Part
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Row, check_epoch, fenced, results_of
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying
 from postroom.extensions.results.states import ENDED, FlowState, StepState
@@ -73,6 +74,9 @@ class FlowStore:
     def load(self, flow: str) -> Stored | None:
         row = self.results.one(flow)
         return None if row is None else stored_in(row)
+
+    def output(self, flow: str) -> OutputRows:
+        return OutputRows(self.results.table, self.queue, flow)
 
     def begin(self, arrived: Delivered) -> Stored | None:
         """Claims a new flow without reading first, and returns its state. Returns None if the event is no start, or
@@ -226,6 +230,8 @@ class FlowStore:
     def fail_item(self, key: StepKey, failure: Failure) -> None:
         """Stores an item's failure, unless its flow is dead and will publish the item again when it is requeued. The
         requeued flow would otherwise find this failure, and die again without having tried."""
+        if self.wants(key):
+            self.output(key.flow).void(Part(key.step, key.item))
         if (stored := self.load(key.flow)) is not None and stored.state is FlowState.DEAD:
             step = self.results.one(key.flow, key.step)
             if step is not None and step.state == StepState.RESERVED:

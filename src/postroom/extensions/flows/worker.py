@@ -10,7 +10,7 @@ from postroom.base.signals import EventCancelled
 from postroom.base.wire.event import Progress, listen_to_progress
 from postroom.errors import DeclarationError, StepFailed
 from postroom.extend import Attempt, current_attempt
-from postroom.extensions.output.writer import part_in_flow
+from postroom.extensions.output.writer import destination_in_flow
 
 from .calling import call_in_thread
 from .definition import Definition
@@ -82,16 +82,16 @@ def _replays(
     _watch_progress()
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
-    part_in_flow.set(execution.output_part)
+    destination_in_flow.set(execution.output_destination)
     yield execution, payload
     if not execution.needs_lookahead:
         return
-    part_in_flow.set(lambda: None)
+    destination_in_flow.set(lambda: None)
     for lookahead in lookaheads(definition, attempt, journal):
         yield lookahead, definition.job.decode(journal.event, attempt.clock)
     execution = Execution(definition, attempt, journal)
     _execution.set(execution)
-    part_in_flow.set(execution.output_part)
+    destination_in_flow.set(execution.output_destination)
     yield execution, definition.job.decode(journal.event, attempt.clock)
 
 

@@ -83,6 +83,7 @@ class Observer:
 
         Raises:
             JobFailed: After the last chunk, if the job is a dead letter, or was cancelled, dropped or has expired.
+                Its ``outcome`` says which.
             ResultTimeout: After 30 seconds, if there is no such job or its output has expired.
             PostroomError: The job has no ``keep_results``, or ``after`` is no position.
         """

@@ -1,31 +1,35 @@
 """``write_output``, which buffers a chunk. A background thread stores the buffer, and so does the job before its
-result, and a flow before each checkpoint."""
+result, and a flow before each checkpoint.
+
+The output of a job or a step is that of the attempt which has stored its result. So an attempt *claims* its part with
+its first chunk, *confirms* the claim before its result, and *withdraws* it if it fails. It can neither claim nor
+confirm a part that has its result. What a killed attempt has left is voided by whoever goes on after it.
+"""
 
 import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
-from hashlib import blake2b
+from functools import cache, partial
 from itertools import cycle
 from threading import current_thread, main_thread
 from typing import Any, Final
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from postroom.base.system.threads import ServiceThread, new_lock, sleep
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
 from postroom.base.wire.reply import WrongReply, encoded
-from postroom.base.wire.step_key import step_key_in
+from postroom.base.wire.step_key import StepKey, step_key_in
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
 from postroom.extensions.results.outcomes import retention
-from postroom.extensions.results.results import fenced, results
+from postroom.extensions.results.output_rows import JOB, OutputRows, Part
+from postroom.extensions.results.results import Results, fenced, results
 from postroom.extensions.results.retrying import retry_while_unavailable
-
-from .rows import Batch, OutputRows
+from postroom.extensions.results.states import ResultState, StepState
 
 log = logging.getLogger("postroom")
 
@@ -39,16 +43,17 @@ TRUNCATED: Final = b'{"postroom-truncated":true}'
 """The last chunk of a part that has reached ``MAX_OUTPUT_BYTES``."""
 
 
-class Part(Struct, frozen=True):
-    """Who writes a chunk. Code that is replayed also gives the chunk's ``number``, from 1, and a chunk whose number
-    is stored already is skipped. The output of any other part starts over with each attempt."""
+class Destination(Struct, frozen=True):
+    """Where a chunk goes. ``is_open`` looks up whether the part still takes this attempt's output. Code that is
+    replayed also gives the chunk's ``number``, from 1, and a chunk whose number is stored already is skipped."""
 
-    name: str
+    part: Part
+    is_open: Callable[[Results], bool]
     number: int = 0
 
 
-part_in_flow: ContextVar[Callable[[], Part | None] | None] = ContextVar("postroom_output", default=None)
-"""In a flow, returns the part for the next chunk, or None to discard it."""
+destination_in_flow: ContextVar[Callable[[], Destination | None] | None] = ContextVar("postroom_output", default=None)
+"""In a flow, returns the destination of the next chunk, or None to discard it."""
 
 _creating: Final = new_lock()
 
@@ -64,7 +69,7 @@ def write_output(value: Any) -> None:
         value: A text, or any other JSON of up to 1 MiB.
 
     Raises:
-        DeclarationError: The job has no ``keep_results``, which says how long its output is kept.
+        DeclarationError: The job has no ``keep_results``, which says how long its output is kept. It is not retried.
         WrongPayload: The value is not JSON, or is too large.
     """
     try:
@@ -75,15 +80,17 @@ def write_output(value: Any) -> None:
         if current_thread() is not main_thread():
             _warn_unless_called_directly()
         return
-    in_flow = part_in_flow.get()
+    if attempt.has_failed:  # A thread has outlived its attempt.
+        return
+    in_flow = destination_in_flow.get()
     if attempt.output is None:
         with _creating:
             attempt.output = attempt.output or _writer_for(attempt, is_flow=in_flow is not None)
     writer = attempt.output
     assert isinstance(writer, OutputWriter)
-    part = writer.own_part if in_flow is None else in_flow()
-    if part is not None:
-        writer.write(part, chunk)
+    destination = writer.own_destination if in_flow is None else in_flow()
+    if destination is not None:
+        writer.write(destination, chunk)
 
 
 def _warn_unless_called_directly() -> None:
@@ -105,121 +112,170 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
     event = attempt.messages[0]
     if not is_flow and h.STEP in event.headers:
         step = step_key_in(event)
-        return OutputWriter(step.queue, step.flow, event.epoch, Part(f"item {step.item} {step.step}"))
+        destination = Destination(Part(step.step, step.item), partial(_awaits_item, step))
+        return OutputWriter(step.queue, step.flow, event.epoch, destination)
     job = h.name_of(event.headers)
     if not is_flow and not retention(attempt.queue, job):
+        attempt.max_attempts = 1
         raise DeclarationError(
             f"{job or attempt.queue} writes output, which is kept as long as its result: give the seconds, as in "
             "@job(keep_results=3600)"
         )
-    return OutputWriter(attempt.queue, event.id, event.epoch, Part("job"))
+    destination = Destination(JOB, partial(_awaits_result, event.id, attempt.started))
+    return OutputWriter(attempt.queue, event.id, event.epoch, destination)
+
+
+def _awaits_item(key: StepKey, stored: Results) -> bool:
+    if not key.seed:  # Release 0.2 has published it.
+        return True
+    step = stored.one(key.flow, key.step)
+    if step is None or step.state == StepState.FAILED or key.seed not in step.source:
+        return False
+    return stored.one(key.flow, key.step, key.item) is None
+
+
+def _awaits_result(event_id: str, started: float, stored: Results) -> bool:
+    """Returns False if another attempt has succeeded since this one has ``started``."""
+    row = stored.one(event_id)
+    return row is None or row.state != ResultState.DONE or row.at <= started
 
 
 class _PartState(Struct):
-    """``key`` names the part in its rows. ``stored`` is None until the part's earlier rows have been looked at."""
+    """``stored`` counts the chunks of earlier replays, and is None until the part is claimed."""
 
-    key: str
-    source: str
+    destination: Destination
     size: int = 0
     stored: int | None = None
+    is_closed: bool = False
+
+
+class _PendingBatch(Struct):
+    """A batch that may have been stored, so that it must be tried again with the same ``item``."""
+
+    part: Part
+    chunks: list[bytes]
+    item: int = 0
 
 
 class OutputWriter:
     """The output of one attempt. Any thread may write to it. It stores nothing once the database may have lost its
     earlier writes, which ends the ``epoch``."""
 
-    def __init__(self, queue: str, event_id: str, epoch: str, own_part: Part) -> None:
-        self.own_part = own_part
+    def __init__(self, queue: str, event_id: str, epoch: str, own_destination: Destination) -> None:
+        self.own_destination = own_destination
         self._label = f"{queue} {event_id}"
         self._rows = OutputRows(fenced(results(queue).table, epoch), queue, event_id)
         self._token = new_id()
-        self._parts: dict[str, _PartState] = {}
-        self._buffer: deque[tuple[Part, bytes]] = deque()
-        self._unconfirmed: Batch | None = None
-        """A batch that may have been stored, so that it must be tried again with the same number."""
+        self._parts: dict[Part, _PartState] = {}
+        self._claimed: set[Part] = set()
+        """The parts that are neither confirmed nor withdrawn yet."""
+        self._buffer: deque[tuple[Destination, bytes]] = deque()
+        self._pending: _PendingBatch | None = None
         self._flushing = new_lock()
         self._is_scheduled = False
         self._thread = None if current().test_relay is not None else next(_threads)
 
     @property
     def is_flushed(self) -> bool:
-        return not self._buffer and self._unconfirmed is None and not self._flushing.locked()
+        return not (self._buffer or self._claimed or self._pending or self._flushing.locked())
 
-    def write(self, part: Part, chunk: bytes) -> None:
-        if (state := self._parts.get(part.name)) is None:
-            key = blake2b(part.name.encode(), digest_size=12).hexdigest()
-            state = self._parts.setdefault(part.name, _PartState(key, f"{key} {self._token}"))
-        if state.size > MAX_OUTPUT_BYTES:
+    def write(self, destination: Destination, chunk: bytes) -> None:
+        state = self._parts.get(destination.part) or self._parts.setdefault(destination.part, _PartState(destination))
+        if state.is_closed or state.size > MAX_OUTPUT_BYTES:
             return
         state.size += len(chunk) + 1
         if state.size > MAX_OUTPUT_BYTES:
             log.warning("%s has written %d MB of output; the rest is discarded", self._label, MAX_OUTPUT_BYTES / 1e6)
             chunk = TRUNCATED
-        self._buffer.append((part, chunk))
+        self._buffer.append((destination, chunk))
         if not self._is_scheduled and self._thread is not None:
             self._is_scheduled = True
             self._thread.put(self)
 
     def flush(self) -> None:
-        """Stores all chunks. Raises Retry if the broker stays unavailable."""
-        retry_while_unavailable(self._store_buffer)
+        """Stores all chunks, and confirms their parts. Raises Retry if the broker stays unavailable."""
+        retry_while_unavailable(partial(self._settle, self._confirm))
 
-    def close(self) -> None:
-        """Tries once to store the chunks of an attempt that has failed, and discards them otherwise."""
+    def void(self) -> None:
+        """Withdraws the parts that are not confirmed. Raises Retry if the broker stays unavailable."""
+        retry_while_unavailable(partial(self._settle, self._withdraw))
+
+    def close(self, is_retried: bool) -> None:
+        """Ends an attempt that has failed, with one try. Only the last attempt of a job keeps its output."""
+        keeps_output = JOB in self._parts and not is_retried
         with suppress(Exception):
-            self._store_buffer()
+            self._settle(self._confirm if keeps_output else self._withdraw)
         self._thread = None
         with self._flushing:
             self._buffer.clear()
-            self._unconfirmed = None
+            self._pending = None
 
     def flush_in_background(self) -> None:
         self._is_scheduled = False
         try:
-            self._store_buffer()
+            with self._flushing:
+                self._store_buffer()
         except Exception as error:  # noqa: BLE001 - the next write or ``flush`` tries again
             log.debug("the output of %s cannot be stored yet: %s", self._label, error)
 
-    def _store_buffer(self) -> None:
+    def _settle(self, settle_part: Callable[[Part], None]) -> None:
         with self._flushing:
-            self._confirm()
-            remaining = len(self._buffer)
-            while remaining:
-                part = self._buffer[0][0]
-                state = self._parts[part.name]
-                if state.stored is None:
-                    self._begin(part, state)
-                chunks = []
-                while remaining and self._buffer[0][0].name == part.name:
-                    part, chunk = self._buffer.popleft()
-                    remaining -= 1
-                    if not 0 < part.number <= (state.stored or 0):
-                        chunks.append(chunk)
-                if chunks:
-                    self._append(state, chunks)
+            self._store_buffer()
+            for part in tuple(self._claimed):
+                settle_part(part)
+                self._parts[part].is_closed = True
+                self._claimed.remove(part)
 
-    def _begin(self, part: Part, state: _PartState) -> None:
-        if part.number:
-            state.stored = self._rows.count(state.key)
+    def _confirm(self, part: Part) -> None:
+        owner = self._rows.owner(part)
+        if owner is None or not self._parts[part].destination.is_open(self._rows.results):
             return
-        if not self._rows.begin(state.key):
-            self._rows.forget(state.key, before=self._append(state, []))
-        state.stored = 0
+        if owner != self._token:  # Another attempt has run at the same time.
+            self._rows.restart(part, self._token)
+        self._rows.forget_others(part, self._token)
 
-    def _append(self, state: _PartState, chunks: list[bytes]) -> int:
-        self._unconfirmed = Batch(0, state.source, len(chunks), b"[%b]" % b",".join(chunks))
-        return self._confirm()
+    def _withdraw(self, part: Part) -> None:
+        self._rows.withdraw(part, self._token)
 
-    def _confirm(self) -> int:
-        """Stores the unconfirmed batch after all others, and returns its number."""
+    def _store_buffer(self) -> None:
+        self._store_pending()
+        remaining = len(self._buffer)
+        while remaining:
+            part = self._buffer[0][0].part
+            state = self._parts[part]
+            if state.stored is None:
+                state.stored = self._claim(state)
+            chunks = []
+            while remaining and self._buffer[0][0].part == part:
+                destination, chunk = self._buffer.popleft()
+                remaining -= 1
+                if not 0 < destination.number <= state.stored:
+                    chunks.append(chunk)
+            if chunks and not state.is_closed:
+                self._pending = _PendingBatch(part, chunks)
+                self._store_pending()
+
+    def _claim(self, state: _PartState) -> int:
+        """Returns the number of the part's chunks that earlier replays have stored."""
+        part = state.destination.part
+        if not state.destination.is_open(self._rows.results):
+            state.is_closed = True
+            return 0
+        if state.destination.number:
+            return self._rows.count(part)
+        if not self._rows.begin(part):
+            self._rows.restart(part, self._token)
+        self._claimed.add(part)
+        return 0
+
+    def _store_pending(self) -> None:
         taken = 0
-        while (batch := self._unconfirmed) is not None:
+        while (batch := self._pending) is not None:
             if batch.item <= taken:
-                batch = self._unconfirmed = structs.replace(batch, item=max(taken + 1, self._rows.next_item()))
-            if self._rows.add(batch):
-                self._unconfirmed = None
+                batch.item = max(taken + 1, self._rows.next_item())
+            if self._rows.add(batch.item, batch.part, self._token, batch.chunks):
+                self._pending = None
             taken = batch.item
-        return taken
 
 
 def _flush_all(writers: list[OutputWriter]) -> None:

@@ -11,9 +11,9 @@ _SET_IF_OLDER: Final = f"{SET_OWN} AND at <= %s"
 class OutcomeRows(Results):
     """Writes the outcomes of a queue's events. ``StoredOutcome`` decodes them."""
 
-    def set_done(self, event: str, source: str, result: bytes, kept: float) -> None:
+    def set_done(self, event: str, source: str, result: bytes, kept: float) -> bool:
         """Stores what an event has returned, in the place of any earlier outcome."""
-        self.set_own(event, ResultState.DONE, source, result, kept)
+        return self.set_own(event, ResultState.DONE, source, result, kept)
 
     def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""

@@ -32,8 +32,9 @@ from postroom.extend import (
 )
 
 from .outcome_rows import OutcomeRows
-from .results import results, results_beside
-from .retrying import retrying_outcomes
+from .output_rows import JOB, OutputRows
+from .results import results, results_beside, fenced
+from .retrying import retrying, retrying_outcomes
 from .states import NOT_KEPT
 from .stored_outcome import SOURCES, StoredOutcome, outcome_in
 
@@ -79,21 +80,25 @@ class KeptResults(Extension):
         assignment = assignments()[queue]
 
         def keep(attempt: Attempt) -> Any:
+            if attempt.messages[0].is_repeated:
+                _void_earlier_output(assignment, attempt)
             returned = handler(attempt)
             if (keeping := _keeping(assignment, attempt)) is not None:
                 attempt.flush_output()
-                _keep(keeping, attempt.messages[0], returned)
+                _keep(keeping, attempt, returned)
             return returned
 
         async def keep_async(attempt: Attempt) -> Any:
             import asyncio
 
+            if attempt.messages[0].is_repeated:
+                await asyncio.to_thread(_void_earlier_output, assignment, attempt)
             returned = await handler(attempt)
             if (keeping := _keeping(assignment, attempt)) is None:
                 return returned
             if attempt.has_unflushed_output:
                 await asyncio.to_thread(attempt.flush_output)
-            store = partial(_keep, keeping, attempt.messages[0], returned)
+            store = partial(_keep, keeping, attempt, returned)
             database = current().database
             if database is not None and broker().results is None and keeping.options.once:
                 await database.bridge(queue).run(store)  # in the worker's transaction, which a thread cannot use
@@ -166,16 +171,25 @@ def _keeping(assignment: Assignment, attempt: Attempt) -> Assignment | None:
     return own if own.options.keep_results and h.STEP_OPTIONS not in headers else None
 
 
-def _keep(assignment: Assignment, event: Message, returned: Any) -> None:
+def _void_earlier_output(assignment: Assignment, attempt: Attempt) -> None:
+    if _keeping(assignment, attempt) is not None:
+        event = attempt.messages[0]
+        OutputRows(retrying(fenced(results(attempt.queue).table, event.epoch)), attempt.queue, event.id).void(JOB)
+
+
+def _keep(assignment: Assignment, attempt: Attempt, returned: Any) -> None:
     """Stores a result. If it cannot be read back, the event is done all the same, and the reason is stored too."""
     queue = assignment.queue
+    event = attempt.messages[0]
     result_type = declared_result_type(getattr(assignment.target, "function", None))
     value = result_type.store(returned, max(MAX_REPLY_BYTES, queue.max_bytes))
     source = NOT_KEPT + value.problem if value.problem else ""
     if source:
         log.error("%s %s is done, but %s", queue.name, event.id, source)
     stored = retrying_outcomes(queue.name, event.epoch)
-    stored.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
+    is_first = stored.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
+    if attempt.output is None and (event.is_repeated or not is_first):
+        _void_earlier_output(assignment, attempt)
 
 
 @lru_cache(1000)

@@ -118,10 +118,13 @@ class Results:
 
     def set_own(
         self, event: str, state: FlowState | ResultState, source: str, body: bytes, kept: float = MAX_RETENTION
-    ) -> None:
-        """Writes the event's own row. All rows of the event expire after ``kept`` seconds."""
-        if not self.add(event, "", 0, state, source, body, kept):  # Few events have a row already.
+    ) -> bool:
+        """Writes the event's own row, and returns whether it had none. All rows of the event expire after ``kept``
+        seconds."""
+        is_first = self.add(event, "", 0, state, source, body, kept)
+        if not is_first:  # Few events have a row already.
             self._write_own(SET_OWN, event, state, source, body, kept)
+        return is_first
 
     def swap_own(self, event: str, before: tuple[float, str] | None, row: Row, kept: float) -> bool:
         """Writes a flow's row if its time and source are those in ``before``, or if that is None and there is no row.

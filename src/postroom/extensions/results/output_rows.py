@@ -1,0 +1,190 @@
+"""The rows of an event's output in the table ``results``. They expire, move and are erased with its result.
+
+The output is a log of entries. A *part* is what one job, one step or the function of a flow writes, and a *token*
+names the attempt that has written an entry. Only the batches with the token of their part's latest restart count.
+An entry is only inserted after the one before it, so a reader that follows the numbers misses nothing.
+
+In a row, ``source`` is the part's key and the token, ``body`` is a JSON array of chunks, and ``state`` counts them.
+A restart has none. Each part also has a row outside the log, with its name, which release 0.5 has left out.
+"""
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.databases.results_thread import ResultsThread
+from postroom.extend import ResultsTable
+
+from .results import DEFAULT_RETENTION, OUTPUT, Results
+
+PAGE_SIZE: Final = 100
+
+_NOBODY: Final = "void"
+"""The token of a restart after which no attempt's batches count."""
+
+_OF_EVENT: Final = f"FROM results WHERE queue = %s AND event = %s AND step = '{OUTPUT}'"
+_OF_PART: Final = f"{_OF_EVENT} AND substr(source, 1, 24) = %s"
+_LAST: Final = f"SELECT item {_OF_EVENT} ORDER BY item DESC LIMIT 1"
+_PAGE: Final = f"SELECT item, source, state, body {_OF_EVENT} AND item >= %s ORDER BY item LIMIT {PAGE_SIZE}"
+_RESTARTS: Final = f"SELECT item, source, state, body {_OF_EVENT} AND state = 0 ORDER BY item"
+_LATEST_RESTART: Final = f"SELECT item, source, state, body {_OF_PART} AND state = 0 ORDER BY item DESC LIMIT 1"
+_PARTS: Final = f"""
+SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr(step, 1, {len(OUTPUT)}) = '{OUTPUT}'
+"""  # noqa: S608
+
+
+class Part(Struct, frozen=True):
+    """A job, which has no fields, a ``step`` or its ``item``, or the function of a flow in one ``turn``."""
+
+    step: str = ""
+    item: int = 0
+    turn: int | None = None
+
+    @property
+    def key(self) -> str:
+        """Names the part in the log. The formula must never change."""
+        if self.turn is not None:
+            name = f"turn {self.turn}"
+        elif self.item:
+            name = f"item {self.item} {self.step}"
+        elif self.step:
+            name = f"step {self.step}"
+        else:
+            name = "job"
+        return blake2b(name.encode(), digest_size=12).hexdigest()
+
+
+JOB: Final = Part()
+
+
+class Batch(Struct, frozen=True):
+    """Chunks of one attempt, as a JSON array. ``part`` is the key of their part."""
+
+    item: int
+    part: str
+    token: str
+    body: bytes
+
+
+class Restart(Struct, frozen=True):
+    """Voids the batches of a part, earlier and later ones, that have another token."""
+
+    item: int
+    part: str
+    token: str
+
+
+Entry = Batch | Restart
+
+
+class OutputRows:
+    """Reads and writes the output of one event. Raises what its table raises."""
+
+    def __init__(self, table: ResultsTable, queue: str, event_id: str) -> None:
+        self.results = Results(table, queue)
+        self._table = table
+        self._key = queue, event_id
+        self._event_id = event_id
+
+    # Reading
+
+    def page(self, first: int) -> list[Entry]:
+        """Returns the next entries, from the item ``first`` on."""
+        return _entries(self._table(_PAGE, (*self._key, first), False))
+
+    async def page_async(self, first: int) -> list[Entry]:
+        import asyncio
+
+        if isinstance(self._table, ResultsThread):
+            return _entries(await self._table.call_async(_PAGE, (*self._key, first), False))
+        return await asyncio.to_thread(self.page, first)
+
+    def restarts(self) -> list[Entry]:
+        return _entries(self._table(_RESTARTS, self._key, False))
+
+    def parts(self) -> list[Part]:
+        """Returns the parts that have written, except those that release 0.5 has begun and a flow's function."""
+        rows = self._table(_PARTS, self._key, False)
+        parts = [msgspec.json.decode(bytes(body), type=Part | None) for (body,) in rows]
+        return [part for part in parts if part is not None]
+
+    def owner(self, part: Part) -> str | None:
+        """Returns the token of the part's latest restart, or None if it has had none."""
+        found = _entries(self._table(_LATEST_RESTART, (*self._key, part.key), False))
+        return found[0].token if found else None
+
+    def count(self, part: Part) -> int:
+        """Returns the number of a part's chunks."""
+        ((count,),) = self._table(f"SELECT SUM(state) {_OF_PART}", (*self._key, part.key), False)
+        return int(count or 0)
+
+    def next_item(self) -> int:
+        found = self._table(_LAST, self._key, False)
+        return int(found[0][0]) + 1 if found else 1
+
+    # Writing
+
+    def begin(self, part: Part) -> bool:
+        """Notes that a part has output. Returns False if another attempt has noted that."""
+        body = msgspec.json.encode(part)
+        return self.results.add(self._event_id, OUTPUT + part.key, 0, 0, "", body, DEFAULT_RETENTION)
+
+    def add(self, item: int, part: Part, token: str, chunks: Sequence[bytes]) -> bool:
+        """Inserts a batch. Returns False if another entry has its number. It is idempotent."""
+        row = self._event_id, OUTPUT, item
+        source = f"{part.key} {token}"
+        body = b"[%b]" % b",".join(chunks)
+        if self.results.add(*row, len(chunks), source, body, DEFAULT_RETENTION):
+            return True
+        found = self.results.one(*row)
+        return found is not None and (found.source, found.body) == (source, body)
+
+    def restart(self, part: Part, token: str = _NOBODY) -> None:
+        """Appends a restart, after which only the part's batches with this token count."""
+        item = self.next_item()
+        while not self.add(item, part, token, []):
+            item = max(item + 1, self.next_item())
+
+    def void(self, part: Part) -> None:
+        """Voids all that a part has written. For a part without output, that is one read."""
+        has_written = self.results.one(self._event_id, OUTPUT + part.key) is not None
+        if has_written and self.owner(part) != _NOBODY:
+            self.restart(part)
+
+    def withdraw(self, part: Part, token: str) -> None:
+        """Voids and deletes the batches of one attempt. It leaves those of an attempt that has taken over."""
+        if self.owner(part) in (None, token):
+            self.restart(part)
+        self._delete_batches(part, "source = %s", f"{part.key} {token}")
+
+    def forget_others(self, part: Part, token: str) -> None:
+        """Deletes the part's batches that have another token."""
+        self._delete_batches(part, "source <> %s", f"{part.key} {token}")
+
+    def rewind(self, turn: int, steps: Sequence[str], since: float) -> None:
+        """Voids the output of these steps, and what the flow's function has written after the time ``since``."""
+        if self.next_item() == 1:
+            return
+        for part in self.parts():
+            if part.step in steps:
+                self.void(part)
+        # A flow has no part JOB. The first restart lets the last batch be deleted, and the second tells the readers.
+        self.restart(JOB)
+        self._delete_batches(Part(turn=turn), "at > %s", since)
+        self.restart(JOB)
+
+    def _delete_batches(self, part: Part, condition: str, value: object) -> None:
+        """Spares the last entry, because a reader would miss an entry that got its number again."""
+        statement = f"DELETE {_OF_PART} AND state > 0 AND item < %s AND {condition}"
+        self._table(statement, (*self._key, part.key, self.next_item() - 1, value), True)
+
+
+def _entries(rows: Any) -> list[Entry]:
+    entries: list[Entry] = []
+    for item, source, count, body in rows:
+        part, _, token = str(source).partition(" ")
+        entries.append(Batch(int(item), part, token, bytes(body)) if count else Restart(int(item), part, token))
+    return entries
