@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 
 import httpx
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 
 from benchmarks.apps.saas import stream
 from testbed.descriptors import open_files
@@ -30,7 +30,7 @@ def load_view(url: str):
         exec(page.partition(f"```python\n# {name}.py\n")[2].partition("```")[0], vars(module))
         if name == "shop":
             address = url.replace("postgresql:", "postgresql+psycopg:")
-            module.engine = create_engine(address, pool_size=1, max_overflow=0, pool_timeout=SECONDS)
+            module.engine = create_engine(address, pool_size=1, max_overflow=0)
             module.Base.metadata.create_all(module.engine)
     return sys.modules["shop"], sys.modules["web"]
 
@@ -39,14 +39,19 @@ async def read(readers: int) -> dict[str, int]:
     others = _sockets()  # those of the event loop
     url = os.environ["POSTROOM_BROKER"]
     shop, web = load_view(url)
-    ids = await stream.aenqueue_many([(SECONDS, RATE)] * min(readers, 5))
+    ids = [f"{readers}-{number}" for number in range(min(readers, 5))]
     with web.Session(shop.engine) as session, session.begin():
         session.add_all(shop.Answer(id=answer_id, owner=shop.current_user()) for answer_id in ids)
+    checked = []
+    event.listen(shop.engine, "checkin", lambda *_: checked.append(True))
+    unstarted = list(ids)
     connections = 0
     async with httpx.AsyncClient(transport=httpx.ASGITransport(web.app), base_url="http://shop") as client:
         requests = asyncio.gather(*(client.get(f"/answers/{ids[number % len(ids)]}") for number in range(readers)))
         while not requests.done():
             await asyncio.wait([requests], timeout=0.05)
+            while unstarted and len(checked) >= readers:  # All readers are streaming before any job can end.
+                await stream.with_options(event_id=unstarted.pop()).aenqueue(SECONDS, RATE)
             connections = max(connections, _sockets() - others)
         responses = await requests
     complete = sum(response.text.count("event: output") == SECONDS * RATE for response in responses)

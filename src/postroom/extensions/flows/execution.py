@@ -185,7 +185,8 @@ class Execution:
         if self.has_left:  # A ``finally`` block also runs when the flow is suspended.
             return None
         self._chunks_written += 1
-        return Destination(Part(turn=self.journal.record.turn), self.journal.is_holder, self._chunks_written)
+        part = Part(turn=self.journal.record.turn)
+        return Destination(part, self.journal.is_holder, self._chunks_written, self._latest_operation)
 
     def refuse(self, what: str) -> NoReturn:
         self._leave = self._leave or LeaveFunction(DeclarationError(f"{self._flow} {what}"))

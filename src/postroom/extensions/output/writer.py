@@ -50,6 +50,8 @@ class Destination(Struct, frozen=True):
     part: Part
     is_open: Callable[[Results], bool]
     number: int = 0
+    after: str = ""
+    """The operation of the flow that a numbered chunk follows."""
 
 
 destination_in_flow: ContextVar[Callable[[], Destination | None] | None] = ContextVar("postroom_output", default=None)
@@ -153,6 +155,7 @@ class _PendingBatch(Struct):
     """A batch that may have been stored, so that it must be tried again with the same ``item``."""
 
     part: Part
+    token: str
     chunks: list[bytes]
     item: int = 0
 
@@ -241,18 +244,20 @@ class OutputWriter:
         self._store_pending()
         remaining = len(self._buffer)
         while remaining:
-            part = self._buffer[0][0].part
+            first = self._buffer[0][0]
+            part = first.part
             state = self._parts[part]
             if state.stored is None:
                 state.stored = self._claim(state)
             chunks = []
-            while remaining and self._buffer[0][0].part == part:
+            while remaining and self._buffer[0][0].part == part and self._buffer[0][0].after == first.after:
                 destination, chunk = self._buffer.popleft()
                 remaining -= 1
                 if not 0 < destination.number <= state.stored:
                     chunks.append(chunk)
             if chunks and not state.is_closed:
-                self._pending = _PendingBatch(part, chunks)
+                token = Part(first.after).key if first.number else self._token
+                self._pending = _PendingBatch(part, token, chunks)
                 self._store_pending()
 
     def _claim(self, state: _PartState) -> int:
@@ -273,7 +278,7 @@ class OutputWriter:
         while (batch := self._pending) is not None:
             if batch.item <= taken:
                 batch.item = max(taken + 1, self._rows.next_item())
-            if self._rows.add(batch.item, batch.part, self._token, batch.chunks):
+            if self._rows.add(batch.item, batch.part, batch.token, batch.chunks):
                 self._pending = None
             taken = batch.item
 

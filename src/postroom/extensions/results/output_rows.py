@@ -2,6 +2,7 @@
 
 The output is a log of entries. A *part* is what one job, one step or the function of a flow writes, and a *token*
 names the attempt that has written an entry. Only the batches with the token of their part's latest restart count.
+A flow's function has no restarts, and its token is the key of the operation that the batch follows.
 An entry is only inserted after the one before it, so a reader that follows the numbers misses nothing.
 
 In a row, ``source`` is the part's key and the token, ``body`` is a JSON array of chunks, and ``state`` counts them.
@@ -164,8 +165,8 @@ class OutputRows:
         """Deletes the part's batches that have another token."""
         self._delete_batches(part, "source <> %s", f"{part.key} {token}")
 
-    def rewind(self, turn: int, steps: Sequence[str], since: float) -> None:
-        """Voids the output of these steps, and what the flow's function has written after the time ``since``."""
+    def rewind(self, turn: int, steps: Sequence[str]) -> None:
+        """Voids the output of these steps, and what the flow's function has written after any of them."""
         if self.next_item() == 1:
             return
         for part in self.parts():
@@ -173,7 +174,11 @@ class OutputRows:
                 self.void(part)
         # A flow has no part JOB. The first restart lets the last batch be deleted, and the second tells the readers.
         self.restart(JOB)
-        self._delete_batches(Part(turn=turn), "at > %s", since)
+        function = Part(turn=turn)
+        sources = {f"{function.key} {Part(step).key}" for step in steps}
+        for (source,) in self._table(f"SELECT DISTINCT source {_OF_PART}", (*self._key, function.key), False):
+            if source in sources:
+                self._delete_batches(function, "source = %s", source)
         self.restart(JOB)
 
     def _delete_batches(self, part: Part, condition: str, value: object) -> None:

@@ -155,7 +155,7 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
     for row in rows:
         if stored.record.suspension.items and row.step == stored.record.suspension.operation:
             store.abandon(flow_id, row.step, row.source)
-    store.output(flow_id).rewind(stored.record.turn, steps, times[step])
+    store.output(flow_id).rewind(stored.record.turn, steps)
     store.arm(flow_id, after)
     if stored.state is FlowState.DEAD:
         broker.sweep_dead_by_id(queue, [flow_id], lambda _: SweepAction.DROP)
