@@ -33,7 +33,7 @@ from postroom.extend import (
 
 from .outcome_rows import OutcomeRows
 from .output_rows import JOB, OutputRows
-from .results import results, results_beside, fenced
+from .results import fenced, results, results_beside
 from .retrying import retrying, retrying_outcomes
 from .states import NOT_KEPT
 from .stored_outcome import SOURCES, StoredOutcome, outcome_in
