@@ -22,7 +22,7 @@ NAMES_ANY_MODULE = {
 NO_IMPORT = {"startswith", "is_installed", "getLogger"}
 """Functions that take a module's name without importing it."""
 
-HAVE_SQL_FOR_RESULTS = ("extensions.results", "brokers", "extensions.output.rows")
+HAVE_SQL_FOR_RESULTS = ("extensions.results", "brokers")
 RESULTS_SQL = re.compile(r"\b(FROM|INTO|UPDATE|JOIN) (postroom[._])?results\b")
 RESULTS_TABLE_NAMES = {"table", "_table", "results", "call_async"}
 """The names by which a ``ResultsTable`` is called."""

@@ -3,30 +3,41 @@
 It is not public. Before you add a name, try to move it to its only user, or into ``base`` if it needs no queue,
 broker or running event, or to make it a method of a type that is here already.
 
-To attach to the core Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a
-``CancelRequest``, an ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` or a
-``PlannedSchedule``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired.
-``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager. To reach the process's state
-``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another broker.
-``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a synchronous
-worker await something. To declare a queue ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and
-``register`` stores it. A job's function has the attribute ``DEFINITION``. A function that declares on the
-application's behalf is marked with ``declares``, and reports mistakes with ``refuse_declaration``. A job's code is
-entered in ``queues_by_code``. To find a declaration ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns
-its ``Route``. ``find_assignment`` and ``assignments`` return workers. ``job_modules`` and ``is_own_package`` say
-which modules belong to the application. To publish     ``message_of`` and ``messages_of`` make messages with
-``PublishOptions``, and ``send`` or ``asend`` sends them. ``new_message``, ``content_of_stored``,
-``nearest_priority``, ``delay_in_seconds``, ``send_messages`` and ``asend_messages`` do parts of that.
-``refuse_async`` guards a blocking function. ``joins_at_call`` and ``in_callers_transaction`` tie an async one to its
-caller's transaction, and ``uncommitted`` says whether that transaction still holds an event. To use the broker
-``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``, and
-its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of`` returns the
-history. To connect an ORM Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A
-``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a
-connection. Each outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them.
-``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch``
-let a time limit cancel a statement. To interrupt a call on another thread ``start_waker`` returns a ``Waker``, which
-ends the call's wait for a socket or a child process.
+To attach to the core
+    Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
+    ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A
+    ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired. ``ConsumeMiddleware`` is an
+    extension that surrounds each attempt with a context manager.
+To reach the process's state
+    ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
+    broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a
+    synchronous worker await something.
+To declare a queue
+    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and ``register`` stores it. A job's function has
+    the attribute ``DEFINITION``. A function that declares on the application's behalf is marked with ``declares``,
+    and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
+To find a declaration
+    ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
+    ``assignments`` return workers. ``job_modules`` and ``is_own_package`` say which modules belong to the
+    application.
+To publish
+    ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
+    ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``send_messages`` and
+    ``asend_messages`` do parts of that. ``refuse_async`` guards a blocking function. ``joins_at_call`` and
+    ``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
+    transaction still holds an event.
+To use the broker
+    ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``,
+    and its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of``
+    returns the history.
+To connect an ORM
+    Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
+    publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
+    outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them. ``relay_of_process`` and
+    ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch`` let a time limit cancel
+    a statement.
+To interrupt a call on another thread
+    ``start_waker`` returns a ``Waker``, which ends the call's wait for a socket or a child process.
 
 ``role_of``, ``has_flows`` and ``owning_queue`` say what a queue is for.
 
