@@ -146,8 +146,8 @@ def cron(expression: str, timezone: "str | tzinfo | None" = None) -> Schedule:
     Args:
         expression: Minute, hour, day of the month, month and weekday, as in ``"0 7 * * mon"``, or a nickname such as
             ``"@daily"``. Six fields begin with the second.
-        timezone: A name such as ``"Europe/Berlin"`` in any letter case, or a ``ZoneInfo``. The default is UTC, also in
-            Django.
+        timezone: A name such as ``"Europe/Berlin"`` in any letter case, or a ``ZoneInfo``. The default is UTC, also
+            in Django.
     """
     if timezone is None:
         return Schedule(cron=expression, has_default_zone=True)
