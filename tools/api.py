@@ -18,7 +18,7 @@ from pymdownx.slugs import slugify
 REFERENCE = Path(__file__).parent.parent / "docs" / "reference"
 
 CALLED_CLASSES = {
-    "assign_queue": "core.queues.assign.AssignWorker",
+    "assign_queue": "core.queues.assign.AssignHandler",
     "flow": "extensions.flow.DeclareFlow",
     "faults": "testing.fault_mode.Faults",
 }

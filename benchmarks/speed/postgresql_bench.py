@@ -278,7 +278,7 @@ class Taker:
         self.first = self.last = 0.0
         self.done = asyncio.Event()
 
-    def delivered(self, deliveries: list[Delivery]) -> None:
+    def on_deliveries(self, deliveries: list[Delivery]) -> None:
         self.last = time.monotonic()
         self.first = self.first or self.last
         self.session.ack(deliveries)

@@ -181,7 +181,7 @@ class SimulatedSession(MemorySession):
         self._subscriptions.update(subscriptions)
 
     def _notice_the_loss(self) -> None:
-        self._listener.lost("the connection was cut")
+        self._listener.on_disconnect("the connection was cut")
         self._reconnecting = self._loop.create_task(self._reconnect())
 
     async def _reconnect(self) -> None:
@@ -189,17 +189,17 @@ class SimulatedSession(MemorySession):
         await self._wait_for_the_link()
         self.is_connected = True
         if self in self._broker.sessions:
-            self._listener.kept(time.monotonic() + LEASE)
+            self._listener.on_lease_extended(time.monotonic() + LEASE)
         else:
             await super().open()
         kept = [(queue, event) for queue, events in self.held.items() for event in events.values()]
         self.held.clear()
         for _, event in kept:
             event.returns += 1
-        self._listener.regained()
+        self._listener.on_reconnect()
         if kept:
             kept.sort(key=lambda pair: pair[1].place)
-            self._listener.delivered([self.hand_out(queue, event) for queue, event in kept])
+            self._listener.on_deliveries([self.hand_out(queue, event) for queue, event in kept])
         self.wake()
 
     @property

@@ -36,7 +36,11 @@ SHOWN_LINES = 40
 PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
     *("postroom.cli.worker", "postroom.cli.consuming"),
-    *("postroom.core.consumer.consumer", "postroom.core.executor.async_worker", "postroom.core.runtime.loop_threads"),
+    *(
+        "postroom.core.consumer.consumer",
+        "postroom.core.executor.async_handlers",
+        "postroom.core.runtime.loop_threads",
+    ),
     *("postroom.extensions.jobs.decorator", "postroom.extensions.flow", "postroom.extensions.once"),
     *("postroom.extensions.retention", "postroom.core.relay.leftovers"),
 )

@@ -11,8 +11,8 @@ from typing import Any
 
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG
 from postroom.core.executor import executor
+from postroom.core.executor.handler_log import HandlerLog
 from postroom.core.executor.protocol import Declared, Fork, Forked, Start
-from postroom.core.executor.worker_log import WorkerLog
 
 from . import sockets
 from .kernel import Process, current, exit_process
@@ -67,7 +67,7 @@ def fork_executor(channel: executor.Channel, request: Fork, declared: Declared, 
         time.sleep(FORK_SECONDS)
         own = executor.Channel(*descriptors)
         own.send(Forked(os.getpid()), *([] if request.template else [declared]))
-        executor.work(own, declared, start, WorkerLog(start.log))
+        executor.work(own, declared, start, HandlerLog(start.log))
 
     current().step("fork")
     name = "template" if request.template else "executor"

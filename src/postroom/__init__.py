@@ -23,8 +23,8 @@ from postroom.core.publish.publish import (
 from postroom.core.publish.request import aqueue_json_request, queue_json_request
 from postroom.core.queues.assign import assign_queue
 from postroom.core.queues.discovery import load_configured
+from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.queues.queue import Queue
-from postroom.core.queues.worker import BatchWorker, Worker
 from postroom.core.runtime.attempt import current_event, current_events
 from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.extensions import Builtin, Extensions

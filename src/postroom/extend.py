@@ -198,9 +198,9 @@ if TYPE_CHECKING:
     from postroom.core.runtime.erasure import Erasure
     from postroom.core.runtime.extension import CancelRequest, Chore, Extension, Handler, PlannedSchedule, QueuePolicy
     from postroom.core.runtime.extensions import Builtin
+    from postroom.core.runtime.handler_loop import await_on_loop
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
     from postroom.core.runtime.statements import StatementScope, StatementWatch
-    from postroom.core.runtime.worker_loop import await_on_loop
 else:
     __getattr__ = lazy_names(
         __name__,
@@ -274,6 +274,6 @@ else:
             ".core.runtime.extensions": ("Builtin",),
             ".core.runtime.runtime": ("Runtime", "broker", "current", "new_broker", "settings"),
             ".core.runtime.statements": ("StatementScope", "StatementWatch"),
-            ".core.runtime.worker_loop": ("await_on_loop",),
+            ".core.runtime.handler_loop": ("await_on_loop",),
         },
     )

@@ -42,7 +42,7 @@ class Child:
         self._send({"tests": [_describe(item) for item in session.items], "errors": self._errors})
         gc.freeze()  # as in tests/conftest.py
         # A module declares its workers only once, so that must not happen in a test's copy of the runtime.
-        runtime.current().registry.import_workers()
+        runtime.current().registry.import_handlers()
         page.WAIT = page.USABLE  # or a busy machine would look like a broker that is down
         for line in self._parent.makefile():
             test, following = json.loads(line)

@@ -14,7 +14,7 @@ MAX_TRACEBACK_LENGTH: Final = 16_384
 
 _OURS: Final = os.path.normpath(f"{__file__}/../..")
 """The folder of the package ``postroom``."""
-_AROUND_WORKERS: Final = tuple(
+_AROUND_HANDLERS: Final = tuple(
     f"{_OURS}/{part}" for part in ("core/executor/", "extensions/", "core/queues/middleware.py", "django/inbox.py")
 )
 
@@ -47,7 +47,7 @@ def text(error: BaseException) -> str:
 
 def of_worker(error: BaseException) -> str:
     """Returns the traceback of a worker's exception, without Postroom's frames around the worker."""
-    return _traceback(error, -50, lambda file: file.startswith(_AROUND_WORKERS))
+    return _traceback(error, -50, lambda file: file.startswith(_AROUND_HANDLERS))
 
 
 def of_start(error: BaseException) -> str:

@@ -570,7 +570,7 @@ class MemorySession(Session):
     def ask(self, question: Question) -> Future[Answer]:
         """Returns a future for the listener's answer, which is computed on the listener's loop. Thread-safe."""
         answer: Future[Answer] = Future()
-        self._loop.call_soon_threadsafe(lambda: answer.set_result(self._listener.asked(question)))
+        self._loop.call_soon_threadsafe(lambda: answer.set_result(self._listener.on_question(question)))
         return answer
 
     # Receiving
@@ -614,13 +614,13 @@ class MemorySession(Session):
                 self._timer = self._loop.call_later(max(0.001, due - self._broker.clock()), self.wake)
         for name in changed:
             if not closed[name]:
-                self._listener.resumed(name)
+                self._listener.on_resume(name)
             elif closed[name] == math.inf:
-                self._listener.paused(name)
+                self._listener.on_pause(name)
             else:
-                self._listener.held(name, closed[name] - now)
+                self._listener.on_hold(name, closed[name] - now)
         if taken:
-            self._listener.delivered(taken)
+            self._listener.on_deliveries(taken)
 
     def _take_from_lines(self) -> list[Delivery]:
         """Runs a round for each queue with lines, and returns the deliveries."""

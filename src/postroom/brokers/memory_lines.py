@@ -13,7 +13,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row, decode_head
 
-from .lines.subscription import LineStore, Standing
+from .lines.subscription import LineStore, RoundStart
 from .session import Delivery
 
 _versions = count(1)
@@ -91,12 +91,12 @@ class MemoryLines(LineStore):
         self._hand_out = hand_out
         self._wake = wake
 
-    def begin(self, known_version: int | None, is_urgent: bool) -> Standing:
+    def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         view = self._view = self._new_view()
         head = view.lines.rows.get(HEAD)
         strangers = frozenset(holder for holder, events in view.held.items() if events) - view.subscribers
         state = None if head is None else head.state
-        return Standing(
+        return RoundStart(
             view.now, view.lines.version, state, view.subscribers, view.is_paused, view.has_foreign, strangers
         )
 

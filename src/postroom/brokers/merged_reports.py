@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 
 ACCEPTS_MERGED: Final = "#merged"
 """Stands among the queues of a question if its answer may be merged. Release 0.5 neither sends it nor knows a queue
@@ -17,9 +17,9 @@ MAX_MERGED: Final = 200
 """The most further queues in one report, so that it fits into a datagram."""
 
 
-def merged(reports: Iterable[WorkerReport]) -> list[WorkerReport]:
+def merged(reports: Iterable[ConsumerReport]) -> list[ConsumerReport]:
     """Returns one report for each group of equal ones. Its ``also`` names the other queues."""
-    result: list[WorkerReport] = []
+    result: list[ConsumerReport] = []
     groups: dict[bytes, list[str]] = {}
     for report in reports:
         content = msgspec.json.encode(structs.replace(report, queue=""))
@@ -32,7 +32,7 @@ def merged(reports: Iterable[WorkerReport]) -> list[WorkerReport]:
     return result
 
 
-def expanded(reports: Iterable[WorkerReport]) -> Iterator[WorkerReport]:
+def expanded(reports: Iterable[ConsumerReport]) -> Iterator[ConsumerReport]:
     """Yields a report for each queue."""
     for report in reports:
         if not report.also:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from postroom.base.policy.overlap import RunState, Unfinished
-from postroom.base.policy.report import WorkerReport, complete
+from postroom.base.policy.report import ConsumerReport, complete
 
 from .base import Broker
 from .interface.inspection import MissingQueue
@@ -31,8 +31,8 @@ def reported_unfinished(broker: Broker, queue: str) -> Unfinished:
     return Unfinished(frozenset(ids), RunState.UNKNOWN)
 
 
-def _ask(broker: Broker, queue: str, consumers: int) -> list[WorkerReport]:
-    reports: list[WorkerReport] = []
+def _ask(broker: Broker, queue: str, consumers: int) -> list[ConsumerReport]:
+    reports: list[ConsumerReport] = []
 
     def collect(_: str, answer: Answer) -> bool:
         if isinstance(answer, list):
@@ -50,10 +50,10 @@ def _ask(broker: Broker, queue: str, consumers: int) -> list[WorkerReport]:
     return reports
 
 
-def _have_all_answered(reports: list[WorkerReport], queue: str, consumers: int) -> bool:
+def _have_all_answered(reports: list[ConsumerReport], queue: str, consumers: int) -> bool:
     return not consumers or complete(reports, {queue: consumers})
 
 
-def _names_all(report: WorkerReport) -> bool:
+def _names_all(report: ConsumerReport) -> bool:
     """A consumer of release 0.5 names only running events."""
     return report.unfinished is not None or report.in_hand <= len(report.running)

@@ -64,45 +64,45 @@ class InHandLimit(Struct, frozen=True):
 class Listener(Protocol):
     """The consumer's callbacks. A session calls them on its loop."""
 
-    def delivered(self, deliveries: list[Delivery]) -> None:
+    def on_deliveries(self, deliveries: list[Delivery]) -> None:
         """Called with new events, oldest first within each queue."""
 
-    def lost(self, why: str) -> None:
+    def on_disconnect(self, why: str) -> None:
         """Called when the connection is lost. All deliveries are then invalid, and the broker will redeliver the
         events. The session keeps trying to reconnect, and then subscribes again."""
 
-    def rewound(self) -> None:
-        """Called before ``regained`` if the broker's database has crashed, failed over or been restored meanwhile. It
-        may also be the application's database, so the commits of workers may be lost. A run that began before this
-        call therefore does not prove that its event is done."""
+    def on_database_reset(self) -> None:
+        """Called before ``on_reconnect`` if the broker's database has crashed, failed over or been restored
+        meanwhile. It may also be the application's database, so the commits of workers may be lost. A run that began
+        before this call therefore does not prove that its event is done."""
 
-    def regained(self) -> None:
+    def on_reconnect(self) -> None:
         """Called after each reconnection, once the subscriptions are restored."""
 
-    def kept(self, exclusive_until: float) -> None:
+    def on_lease_extended(self, exclusive_until: float) -> None:
         """Called when the session has reconnected in time to keep its events, which it will deliver again.
         ``exclusive_until`` extends the ``Session.exclusive_until`` of the loss."""
 
-    def voided(self, queue: str, why: str, outlasted: bool) -> None:
+    def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
         """Called when the broker has taken back all events of one queue. It redelivers them if the queue still
         exists, and the session subscribes again. ``outlasted`` is true if the cause is an event that exceeded the
         acknowledgement timeout."""
 
-    def paused(self, queue: str) -> None:
+    def on_pause(self, queue: str) -> None:
         """Called when the queue is paused. The listener should give back the events that have not started."""
 
-    def held(self, queue: str, seconds: float) -> None:
+    def on_hold(self, queue: str, seconds: float) -> None:
         """Called when a ``Session.hold`` has closed the whole queue for ``seconds`` from now, and again if another
         extends that. The listener should give back the events that have not started."""
 
-    def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
+    def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         """Called when other consumers take over some keys of an ordered queue. ``which`` selects the deliveries with
         those keys. The listener should give back the ones that have not started; the session waits for the rest."""
 
-    def resumed(self, queue: str) -> None:
+    def on_resume(self, queue: str) -> None:
         """Called when the queue's pause or hold has ended. Deliveries continue automatically."""
 
-    def asked(self, question: Question) -> Answer:
+    def on_question(self, question: Question) -> Answer:
         """Returns this consumer's answer to ``Broker.ask``. For a ``Cancel``, it first tries to cancel the event."""
 
 
@@ -194,7 +194,8 @@ class Session(ABC):
     @property
     def exclusive_until(self) -> float:
         """The time, by ``time.monotonic``, before which no other consumer gets the ordered and limited events that
-        this session held. Valid during ``Listener.lost``. It is in the past if the broker redelivers them at once."""
+        this session held. Valid during ``Listener.on_disconnect``. It is in the past if the broker redelivers them at
+        once."""
         return 0.0
 
     @property

@@ -15,7 +15,7 @@ from kombu.matcher import match
 from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.base.wire.states import EventState
 from postroom.extend import MissingQueue, broker, current, relay_of_process, settings
@@ -47,7 +47,7 @@ INSTEAD: Final = {
 class Node:
     """The consumers of one host. ``is_first``: it reports what belongs to no host."""
 
-    def __init__(self, app: Celery, name: str, reports: list[WorkerReport], is_first: bool) -> None:
+    def __init__(self, app: Celery, name: str, reports: list[ConsumerReport], is_first: bool) -> None:
         self._app = app
         self._name = name
         self._reports = reports
@@ -160,13 +160,13 @@ def queues(app: Celery) -> list[str]:
     return sorted(name for name in found if name.startswith(CELERY_PREFIX))
 
 
-def _reports(app: Celery) -> list[WorkerReport]:
+def _reports(app: Celery) -> list[ConsumerReport]:
     return [report for state in list_queues_in_broker(broker(), queues(app)).queues for report in state.reports]
 
 
 def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
     """Returns the nodes that a command addresses."""
-    by_name: defaultdict[str, list[WorkerReport]] = defaultdict(list)
+    by_name: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     for report in _reports(app):
         by_name["celery@" + report.consumer.rpartition(" on ")[2]].append(report)
     destination, pattern = command.get("destination"), command.get("pattern")

@@ -130,15 +130,15 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     each = args.each or sys.stdout.isatty()
     if args.in_process:
         from postroom.core.consumer import in_process
-        from postroom.core.executor import worker_log
+        from postroom.core.executor import handler_log
         from postroom.core.runtime.runtime import current
         from postroom.operate.import_application import load_application
 
         restore_python_path()
-        workers_log = worker_log.log_to_stderr(style)
+        handlers_log = handler_log.log_to_stderr(style)
         current().extensions.awaits_startup = True
         load_application(app)
-        workers_log.imported()
+        handlers_log.imported()
         return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
 

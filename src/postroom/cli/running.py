@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, counted, first_line, progress, span, with_name
-from postroom.base.policy.report import WorkerReport, main_occupant
+from postroom.base.policy.report import ConsumerReport, main_occupant
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.operate.health.listing import REPORT_TIMEOUT, list_queues
 
@@ -69,7 +69,7 @@ def run(args: Any) -> None:
         show(typed("no worker runs: postroom worker starts one"))
 
 
-def _other_activity(reports: list[WorkerReport]) -> str:
+def _other_activity(reports: list[ConsumerReport]) -> str:
     """Returns what a consumer does apart from running the events in its reports, or an empty string."""
     if orphans := sum(report.orphans for report in reports):
         return f"holds {counted(orphans, 'task')} that a disconnected worker may still be running"

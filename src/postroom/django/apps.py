@@ -44,7 +44,7 @@ from .settings import take_settings
 T = TypeVar("T")
 
 
-def import_workers() -> None:
+def import_handlers() -> None:
     """Imports the workers and jobs of every installed app, and loads the integrations. Their exceptions pass through.
     Only consumers need this, and processes that publish to a queue which only a worker declares."""
     _import("workers")
@@ -180,6 +180,6 @@ class PostroomConfig(AppConfig):
 
             connect_receivers()
         current().extensions.install(Migrations())
-        current().registry.find_workers_with(import_workers)
+        current().registry.find_handlers_with(import_handlers)
         _import("queues")
         self.imported_at_start = frozenset(sys.modules)

@@ -15,7 +15,7 @@ from postroom.errors import SettingsError
 from postroom.extend import current
 
 from . import manage
-from .apps import import_workers
+from .apps import import_handlers
 from .connections import keep_caches
 
 if TYPE_CHECKING:
@@ -52,5 +52,5 @@ if not apps.ready and not manage.repeat():
 if not apps.is_installed("postroom.django"):
     raise SettingsError('"postroom.django" is not in INSTALLED_APPS: add it')
 current().registry.raise_collected()
-import_workers()
+import_handlers()
 current().registry.raise_collected()

@@ -121,4 +121,4 @@ def _own(sources: Sources, name: str) -> Module | None:
     if module is None or top == "postroom":
         return None
     is_own = not is_library(module.file) or top == str(settings.SETTINGS_MODULE).partition(".")[0]
-    return module if is_own or top in current().registry.worker_packages() else None
+    return module if is_own or top in current().registry.handler_packages() else None

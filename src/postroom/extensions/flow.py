@@ -27,12 +27,12 @@ from postroom.extend import (
 from .calls.arguments import FlowArguments, NamedArguments, SingleArgument, payload_type
 from .calls.definition import JobDefinition
 from .calls.function import DeclaredFunction
-from .flows import signals, step_worker
+from .flows import signals, step_handler
 from .flows.calling import call_in_thread
 from .flows.definition import Definition
+from .flows.handler import run_async_flow, run_flow
 from .flows.messages import Call, Cancellation, Notification, Signal
 from .flows.run import AsyncRun, Run
-from .flows.worker import run_async_flow, run_flow
 from .jobs.enqueuer import EnqueueOptions, Enqueuer, add_methods
 from .jobs.observer import Observed
 from .results.results import DEFAULT_RETENTION
@@ -265,13 +265,13 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
         if isinstance(event, Call):
-            return step_worker.run_call(definition(), attempt, event)
+            return step_handler.run_call(definition(), attempt, event)
         return signals.receive(name, attempt.messages[0], event)
 
     async def run_async_step(event: StepPayload) -> Any:
         attempt = current_attempt()
         if isinstance(event, Call):
-            return await step_worker.run_call_async(definition(), attempt, event)
+            return await step_handler.run_call_async(definition(), attempt, event)
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 
     if queue.fair_by is not None:

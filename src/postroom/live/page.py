@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from postroom.base.system.threads import apart, start
+from postroom.base.system.threads import call_with_timeout, start
 from postroom.errors import PostroomError, SettingsError
 from postroom.extend import Queue, Runtime, broker, current, find_queue, settings
 
@@ -44,7 +44,7 @@ def position() -> str:
     age = time.monotonic() - taken
     if age > USABLE and value != UNKNOWN:
         try:
-            apart(partial(_refresh, runtime), "postroom-position", WAIT)
+            call_with_timeout(partial(_refresh, runtime), "postroom-position", WAIT)
         except TimeoutError:  # the next pages do not wait
             _latest[runtime] = UNKNOWN, time.monotonic()
         value, taken = _latest[runtime]

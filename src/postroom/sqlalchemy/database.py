@@ -102,7 +102,7 @@ class _Sessions(Extension):
         _dispose(close=True)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        return scopes.around_worker(handler)
+        return scopes.around_handler(handler)
 
     def around_thread(self) -> AbstractContextManager[object]:
         event = event_sessions.running.get()

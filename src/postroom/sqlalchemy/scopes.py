@@ -19,7 +19,7 @@ Settle = Callable[[Use], held.Publish]
 """``held.before_response``, ``held.before_chunk`` or ``held.scope_ended``."""
 
 
-def around_worker(handler: Handler) -> Handler:
+def around_handler(handler: Handler) -> Handler:
     """Returns a handler that runs in a scope, with sessions of its own."""
 
     def run(attempt: Attempt) -> Any:

@@ -35,11 +35,11 @@ def _use_settings() -> None:
     set_script_prefix(settings.FORCE_SCRIPT_NAME or "/")
 
 
-def load_workers() -> None:
+def load_handlers() -> None:
     """Imports the workers of Django's apps, or of the setting ``app``. Otherwise the test must import them itself."""
     if django_is_used():
-        from postroom.django.apps import import_workers
+        from postroom.django.apps import import_handlers
 
-        import_workers()
+        import_handlers()
     elif settings().app != DJANGO:
         discovery.load_configured()

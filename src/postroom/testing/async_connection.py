@@ -4,13 +4,13 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from postroom.core.runtime.worker_loop import WorkerLoop
+from postroom.core.runtime.handler_loop import HandlerLoop
 from postroom.sqlalchemy.internals import new_greenlet
 
 T = TypeVar("T")
 
 
-def call_with(loop: WorkerLoop, act: Callable[[], T]) -> T:
+def call_with(loop: HandlerLoop, act: Callable[[], T]) -> T:
     """Calls ``act`` in a greenlet on this thread, and returns its result. Only what SQLAlchemy awaits runs on
     ``loop``, so ``act`` may block, as in production."""
     caller = new_greenlet(act)

@@ -19,8 +19,8 @@ from postroom.base.system.libraries import imported
 from postroom.core.outbox.rows import Row, Transaction
 from postroom.core.publish.publish import deliver
 from postroom.core.queues.deleted_events import cancel_now
+from postroom.core.runtime.handler_loop import awaited_here
 from postroom.core.runtime.runtime import broker
-from postroom.core.runtime.worker_loop import awaited_here
 
 from .application import django_is_used
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher

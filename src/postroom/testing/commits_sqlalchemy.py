@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from postroom.core.outbox.rows import Transaction
-from postroom.core.runtime.worker_loop import WorkerLoop, awaiting
+from postroom.core.runtime.handler_loop import HandlerLoop, awaiting
 from postroom.errors import PostroomError
 from postroom.sqlalchemy.binding import Binding
 from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit
@@ -76,7 +76,7 @@ class SQLAlchemyWatcher:
                 "this test's database connection is async, so only its event loop can record what runs once: write "
                 "an async test, and await adrain()"
             )
-        return call_with(WorkerLoop(loop), act)
+        return call_with(HandlerLoop(loop), act)
 
     def _listen(self, target: Any, name: str, listener: Any) -> None:
         event.listen(target, name, listener)

@@ -21,14 +21,14 @@ from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
 from postroom.core.executor.protocol import Failed, QueueDeclaration
 from postroom.core.executor.runner import QueueRunner
-from postroom.core.history.recorder import Kept, Recorder
+from postroom.core.history.recorder import Recorder, RecordOptions
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.roles import role_of
 from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import current
-from postroom.core.runtime.worker_loop import current_loop
 from postroom.errors import PostroomError
 
 from .drained import Drained
@@ -71,8 +71,8 @@ class Drain(InlineConsumer):
         """Runs the workers, with the broker's clock frozen, until no event is left, and returns the counts. Raises
         PostroomError if events keep coming and, with ``raises``, what a worker or a function of ``on_buried``
         raised."""
-        with self.broker.frozen(), closing(self._loop), loop_for_drain() as workers_loop:
-            current_loop.set(workers_loop)
+        with self.broker.frozen(), closing(self._loop), loop_for_drain() as handlers_loop:
+            current_loop.set(handlers_loop)
             try:
                 self._hold_timers()
                 self._loop.run_until_complete(self.open([]))
@@ -194,7 +194,7 @@ class _SilentLog(Log):
 
     def __init__(self, broker: MemoryBroker) -> None:
         super().__init__()
-        kept = {name: Kept(role=assignment.role) for name, assignment in registry.assignments().items()}
+        kept = {name: RecordOptions(role=assignment.role) for name, assignment in registry.assignments().items()}
         self._history = self._recorder = Recorder(store_of(broker), kept, "", has_thread=False)
 
     def write_history(self) -> None:

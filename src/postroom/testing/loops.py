@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from postroom.base.system.threads import into
 from postroom.core.executor.callers_loop import CallersLoop, cancel_other_tasks
+from postroom.core.runtime.handler_loop import HandlerLoop, awaiting, current_loop
 from postroom.core.runtime.runtime import current
-from postroom.core.runtime.worker_loop import WorkerLoop, awaiting, current_loop
 
 from .application import django_is_used
 
@@ -24,7 +24,7 @@ _drains: list[None] = []  # an item for each drain that uses the lasting loop; s
 
 
 @contextmanager
-def loop_for_drain() -> Iterator[WorkerLoop]:
+def loop_for_drain() -> Iterator[HandlerLoop]:
     """Yields the loop on which a drain runs async workers: that of an enclosing drain, the one that awaits the drain
     or a request, or the one on which a test client runs the application's lifespan. Otherwise Django gets a new loop,
     and other applications one that lasts for all tests, so that pooled connections stay usable."""
@@ -41,7 +41,7 @@ def loop_for_drain() -> Iterator[WorkerLoop]:
     elif outer is not None:
         yield outer
     elif running is not None:
-        yield WorkerLoop(running)
+        yield HandlerLoop(running)
     else:
         _drains.append(None)
         try:
@@ -59,7 +59,7 @@ def _lasting(pid: int) -> CallersLoop:
     return lasting
 
 
-class DjangoLoop(WorkerLoop):
+class DjangoLoop(HandlerLoop):
     """Runs what async code passes to ``sync_to_async`` on the waiting thread, which has the test's transaction."""
 
     def __init__(self, running: asyncio.AbstractEventLoop | None) -> None:

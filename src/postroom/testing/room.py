@@ -29,7 +29,7 @@ from postroom.live.outcomes import OUTCOME
 from postroom.live.send import EVENTS, LATEST, REVOKED, TO
 from postroom.live.token import own_audience
 
-from .application import load_workers, worker_context
+from .application import load_handlers, worker_context
 from .commits import Commits
 from .drain import Drain
 from .drained import Drained
@@ -71,8 +71,8 @@ class PostroomFixture:
         self._outcomes: list[Outcome] = []
         self._revoked: list[str] = []
         self._transaction = TestTransaction()
-        self.commits = Commits(self._run_workers, self._commit)
-        self._running_workers = threading.Lock()
+        self.commits = Commits(self._run_handlers, self._commit)
+        self._running_handlers = threading.Lock()
         self._pid = os.getpid()
 
     @overload
@@ -144,7 +144,7 @@ class PostroomFixture:
         """
         if asyncio._get_running_loop() is not None:
             raise PostroomError("drain() would block the running event loop: await adrain() instead")
-        load_workers()
+        load_handlers()
         self._commit()
         self.commits.warn_of_held()
         return self._drain(raises, timeouts=timeouts)
@@ -158,17 +158,17 @@ class PostroomFixture:
         loop. Other workers run on another thread: in Django on the one that has the test's transaction."""
         return await self.commits.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
-    def _run_workers(self) -> None:
+    def _run_handlers(self) -> None:
         """Drains the queues for a caller of ``result``, without raising workers' exceptions. Callers hold a lock, so
         that no worker is still running when one returns. A worker skips the lock, because it is inside a drain
         already."""
-        with self._running_workers if running.get() is None else nullcontext():
+        with self._running_handlers if running.get() is None else nullcontext():
             self.drain(raises=False)
 
     def answer(self, queue: str, identity: str) -> None:
         """Drains ``queue`` now, to answer the tested code's request with the id ``identity``. An exception of the
         worker is the answer. If no worker replies, fails the request with NoReply."""
-        load_workers()
+        load_handlers()
         self._drain(False, only=queue)
         self._broker.pending.fail(
             identity, NoReply(f"the queue {queue!r} has no worker in this test, or it is paused: nobody can reply")

@@ -7,10 +7,10 @@ import pytest
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Level, Seen
 from postroom.base.policy.failures import Failure, FailureReport
-from postroom.base.policy.report import Running, WorkerReport
+from postroom.base.policy.report import ConsumerReport, Running
 
 
-def told(**other: Any) -> WorkerReport:
+def told(**other: Any) -> ConsumerReport:
     """A consumer that has worked for an hour, an event in 0.1 s, the last a second ago, on what came 10 s ago."""
     usual: dict[str, Any] = {
         "consumer": "c",
@@ -24,10 +24,10 @@ def told(**other: Any) -> WorkerReport:
         "quiet": 1.0,
         "emptied": 10.0,
     }
-    return WorkerReport(**{**usual, **other})
+    return ConsumerReport(**{**usual, **other})
 
 
-def seen(ready: int = 0, *reports: WorkerReport, **other: Any) -> Seen:
+def seen(ready: int = 0, *reports: ConsumerReport, **other: Any) -> Seen:
     usual: dict[str, Any] = {"consumers": len(reports), "dead": 0, "paused": False}
     return Seen(ready=ready, reports=reports, **{**usual, **other})
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.report import KeyShare, Limited, WorkerReport, backlog, pooled, time_to_clear
+from postroom.base.policy.report import ConsumerReport, KeyShare, Limited, backlog, pooled, time_to_clear
 from tests.base.policy.test_checks import NEW, runs, told
 
 
@@ -16,7 +16,7 @@ from tests.base.policy.test_checks import NEW, runs, told
         (10, [told(mean=2.0)] * 4, 5.0),
     ],
 )
-def test_time_to_clear(ready: int, reports: list[WorkerReport], seconds: float | None) -> None:
+def test_time_to_clear(ready: int, reports: list[ConsumerReport], seconds: float | None) -> None:
     assert time_to_clear(ready, reports) == seconds
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from postroom.base.policy.key_rules import KeyRules, Throttle
-from postroom.base.policy.report import InHand, KeyBacklog, WorkerReport
+from postroom.base.policy.report import ConsumerReport, InHand, KeyBacklog
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
@@ -29,7 +29,7 @@ class Consumer:
         self._lost: list[str] = []
         self._regained = 0
         self.rewinds = 0
-        self.reports: list[WorkerReport] = []  # what it tells when it is asked how it goes
+        self.reports: list[ConsumerReport] = []  # what it tells when it is asked how it goes
         self.cancelled: list[tuple[str, str, str]] = []
         self.answers: dict[tuple[str, str], bool | InHand] = {}  # what it says about an event that it has
         self._paused: list[str] = []
@@ -200,51 +200,51 @@ class _Listener:
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
 
-    def delivered(self, deliveries: list[Delivery]) -> None:
+    def on_deliveries(self, deliveries: list[Delivery]) -> None:
         with self._noted() as consumer:
             consumer._delivered += deliveries
 
-    def lost(self, why: str) -> None:
+    def on_disconnect(self, why: str) -> None:
         with self._noted() as consumer:
             consumer._lost.append(why)
             consumer._delivered.clear()
 
-    def kept(self, exclusive_until: float) -> None:
+    def on_lease_extended(self, exclusive_until: float) -> None:
         pass
 
-    def rewound(self) -> None:
+    def on_database_reset(self) -> None:
         with self._noted() as consumer:
             consumer.rewinds += 1
 
-    def regained(self) -> None:
+    def on_reconnect(self) -> None:
         with self._noted() as consumer:
             consumer._regained += 1
 
-    def voided(self, queue: str, why: str, outlasted: bool) -> None:
+    def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
         with self._noted() as consumer:
             consumer._delivered = [each for each in consumer._delivered if each.queue != queue]
 
-    def paused(self, queue: str) -> None:
+    def on_pause(self, queue: str) -> None:
         with self._noted() as consumer:
             consumer._paused.append(queue)
 
-    def held(self, queue: str, seconds: float) -> None:
+    def on_hold(self, queue: str, seconds: float) -> None:
         self.paused(queue)
 
-    def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
+    def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         with self._noted() as consumer:
             back = [each for each in consumer._delivered if each.queue == queue and which(each)]
             consumer._delivered = [each for each in consumer._delivered if each not in back]
             consumer._hold.give_back(back)
 
-    def asked(self, question: Question) -> Answer:
+    def on_question(self, question: Question) -> Answer:
         with self._noted() as consumer:
             if isinstance(question, list):
                 return consumer.reports
             consumer.cancelled.append((question.queue, question.event, question.how))
             return consumer.answers.get((question.queue, question.event))
 
-    def resumed(self, queue: str) -> None:
+    def on_resume(self, queue: str) -> None:
         with self._noted() as consumer:
             consumer._resumed.append(queue)
 

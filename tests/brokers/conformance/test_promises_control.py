@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.policy.report import ConsumerReport, InHand
 from postroom.base.wire import headers as past
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
@@ -455,5 +455,5 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     assert broker.look_in_hand(queue, delayed.id) is None
 
 
-def report(consumer: str, queue: str) -> WorkerReport:
-    return WorkerReport(consumer, queue, 10.0, 1, 0.25, 4.0, 40, 1, 0.5, None)
+def report(consumer: str, queue: str) -> ConsumerReport:
+    return ConsumerReport(consumer, queue, 10.0, 1, 0.25, 4.0, 40, 1, 0.5, None)

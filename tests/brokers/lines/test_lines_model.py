@@ -66,13 +66,13 @@ class Worker:
         self.is_stopping = False
         self.running = {}  # the delivery of each job
 
-    def delivered(self, deliveries):
+    def on_deliveries(self, deliveries):
         self.history.deliveries += [(self, delivery) for delivery in deliveries]
 
-    def held(self, queue, seconds):
+    def on_hold(self, queue, seconds):
         """All its jobs are running, so it has none to give back."""
 
-    def resumed(self, queue):
+    def on_resume(self, queue):
         pass
 
     @property

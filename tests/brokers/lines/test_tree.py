@@ -69,7 +69,7 @@ class World:
         lines.begin(self.now)
         lines.wake()
         act(lines)
-        lines.file([arrival for arrival in self.unfiled if arrival.number in self.events])
+        lines.add_arrivals([arrival for arrival in self.unfiled if arrival.number in self.events])
         self.unfiled.clear()
         taken = lines.take(holder, room) + lines.take_duplicates(holder, room)
         lines.release(holder, [event.number for event in taken if event.number not in self.events])

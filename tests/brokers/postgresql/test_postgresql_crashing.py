@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.base import Broker
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
@@ -17,7 +17,7 @@ def test_consumers_answer_as_before(site: PostgreSQL, broker: Broker, queue: str
     """The server empties the table with the questions, and begins to number them anew."""
     consumer = site.consumer()
     consumer.subscribe(queue, 1)
-    consumer.reports = [report := WorkerReport("web1", queue, 1.0, 1, None, 0.0, 0, 0, None, None)]
+    consumer.reports = [report := ConsumerReport("web1", queue, 1.0, 1, None, 0.0, 0, 0, None, None)]
     for times in range(2):
         for _ in range(3):
             assert broker.reports({queue: 1}, PATIENCE) == [report]

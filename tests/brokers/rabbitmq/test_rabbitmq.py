@@ -64,29 +64,29 @@ class Recorder:
         self.act: Callable[[list[Delivery]], None] = lambda _: None
         self._news = asyncio.Event()
 
-    def delivered(self, deliveries: list[Delivery]) -> None:
+    def on_deliveries(self, deliveries: list[Delivery]) -> None:
         self.deliveries += deliveries
         self.act(deliveries)
         self._news.set()
 
-    def lost(self, why: str) -> None:
+    def on_disconnect(self, why: str) -> None:
         self._note("lost", why)
 
-    def regained(self) -> None:
+    def on_reconnect(self) -> None:
         self._note("regained", "")
 
-    def voided(self, queue: str, why: str, outlasted: bool) -> None:
+    def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
         self._note("voided", queue)
 
-    def paused(self, queue: str) -> None:
+    def on_pause(self, queue: str) -> None:
         self._note("paused", queue)
 
-    def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
+    def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         self._note("recalled", queue)
 
-    def asked(self, question: object) -> None: ...
+    def on_question(self, question: object) -> None: ...
 
-    def resumed(self, queue: str) -> None:
+    def on_resume(self, queue: str) -> None:
         self._note("resumed", queue)
 
     def _note(self, kind: str, text: str) -> None:

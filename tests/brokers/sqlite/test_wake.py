@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.sqlite import questions, wake
 from postroom.brokers.sqlite.liveness import Registration
@@ -29,17 +29,17 @@ def database(path: Path) -> str:
 
 def test_a_consumer_of_many_queues_reports_all(database) -> None:
     """Also if the asking process gets no processor time meanwhile. Linux drops what its socket cannot hold."""
-    reports = [WorkerReport("c", f"q{number}", 1.0, 1, None, 0.0, 0, 0, None, None) for number in range(500)]
+    reports = [ConsumerReport("c", f"q{number}", 1.0, 1, None, 0.0, 0, 0, None, None) for number in range(500)]
     with (
         contextlib.closing(wake.WakeSocket(database)) as asker,
         contextlib.closing(wake.WakeSocket(database)) as consumer,
     ):
         assert asker.address is not None
         questions.answer(consumer, asker.address, None, SimpleNamespace(asked=lambda question: reports))
-        received: list[WorkerReport] = []
+        received: list[ConsumerReport] = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                received += msgspec.json.Decoder(WorkerReport).decode_lines(
+                received += msgspec.json.Decoder(ConsumerReport).decode_lines(
                     asker.socket.recv(questions.MAX_RECEIVE_SIZE)
                 )
         assert received == reports
@@ -47,7 +47,7 @@ def test_a_consumer_of_many_queues_reports_all(database) -> None:
 
 def test_an_answer_that_exceeds_the_buffer_arrives_whole(database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(questions, "SEND_TIMEOUT", PATIENCE)
-    reports = [WorkerReport("c", f"q{number}", 1.0, 1, None, 0.0, 0, 0, None, None) for number in range(5000)]
+    reports = [ConsumerReport("c", f"q{number}", 1.0, 1, None, 0.0, 0, 0, None, None) for number in range(5000)]
     with (
         contextlib.closing(wake.WakeSocket(database)) as asker,
         contextlib.closing(wake.WakeSocket(database)) as consumer,
@@ -56,9 +56,11 @@ def test_an_answer_that_exceeds_the_buffer_arrives_whole(database, monkeypatch: 
         answering = threading.Thread(target=questions.answer, args=(consumer, asker.address, None, listener))
         answering.start()
         asker.socket.settimeout(PATIENCE)
-        received: list[WorkerReport] = []
+        received: list[ConsumerReport] = []
         while len(received) < len(reports):
-            received += msgspec.json.Decoder(WorkerReport).decode_lines(asker.socket.recv(questions.MAX_RECEIVE_SIZE))
+            received += msgspec.json.Decoder(ConsumerReport).decode_lines(
+                asker.socket.recv(questions.MAX_RECEIVE_SIZE)
+            )
         answering.join()
     assert received == reports
 
@@ -122,7 +124,7 @@ def test_a_datagram_that_is_no_question_does_no_harm(database) -> None:
 
 def test_consumers_that_answer_from_sockets_without_a_name_are_counted_apart(database: str) -> None:
     """As older versions do."""
-    expected = [WorkerReport(name, "q", 1.0, 1, None, 0.0, 0, 0, None, None) for name in ("first", "second")]
+    expected = [ConsumerReport(name, "q", 1.0, 1, None, 0.0, 0, 0, None, None) for name in ("first", "second")]
 
     def answer() -> None:
         assert select.select([consumer.socket], [], [], PATIENCE)[0]
@@ -168,7 +170,7 @@ class MacSocket(socket.socket):
 def test_large_reports_arrive_on_macos(database: str, refusals: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "socket", MacSocket)
     monkeypatch.setattr(questions, "SEND_TIMEOUT", PATIENCE)
-    reports = [WorkerReport("c" * 40_000, queue, 1.0, 1, None, 0.0, 0, 0, None, None) for queue in ("one", "two")]
+    reports = [ConsumerReport("c" * 40_000, queue, 1.0, 1, None, 0.0, 0, 0, None, None) for queue in ("one", "two")]
     with (
         contextlib.closing(wake.WakeSocket(database)) as asker,
         contextlib.closing(wake.WakeSocket(database)) as consumer,
@@ -176,5 +178,5 @@ def test_large_reports_arrive_on_macos(database: str, refusals: int, monkeypatch
         consumer.socket.refusals = refusals
         questions.answer(consumer, asker.address, None, SimpleNamespace(asked=lambda question: reports))
         datagrams = [asker.socket.recv(questions.MAX_RECEIVE_SIZE) for _ in reports]
-    assert [msgspec.json.decode(each, type=WorkerReport) for each in datagrams] == reports
+    assert [msgspec.json.decode(each, type=ConsumerReport) for each in datagrams] == reports
     assert asker.socket.sizes[socket.SO_RCVBUF] > sum(map(len, datagrams))

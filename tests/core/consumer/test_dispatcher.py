@@ -18,7 +18,7 @@ from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.sizing.fixed import FixedSize
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import WorkerKind
+from postroom.core.queues.assign import HandlerKind
 from tests.core.consumer.queue_states import queue_state
 
 
@@ -30,7 +30,7 @@ class Pool:
         self.queues, self.seconds = [], {}
         active = ActiveQueues()
         for number, (seconds, options) in enumerate(workers):
-            common = {"kind": WorkerKind.FUNCTION, "max_attempts": 1, "backoff": 1, "max_crashes": 1, "max_bytes": 9}
+            common = {"kind": HandlerKind.FUNCTION, "max_attempts": 1, "backoff": 1, "max_crashes": 1, "max_bytes": 9}
             self.queues.append(queue_state(QueueDeclaration(name=f"q{number}", **common | options), active))
             self.seconds[f"q{number}"] = seconds
         self.members = [self.executor() for _ in range(size.processes)]
@@ -78,7 +78,7 @@ class Pool:
         self.dispatcher.feed()
 
     def threads(self, executor):
-        queues = [queue.name for queue in self.queues if queue.declaration.kind != WorkerKind.ASYNC]
+        queues = [queue.name for queue in self.queues if queue.declaration.kind != HandlerKind.ASYNC]
         return sum(self.running[executor, name] for name in queues)
 
     def close(self):
@@ -91,7 +91,7 @@ sizes = st.builds(FixedSize, st.integers(1, 3), st.integers(1, 4), st.just(False
 durations = st.sampled_from([0.001, 0.004, 0.05, 1.0])
 options = st.fixed_dictionaries(
     {
-        "kind": st.sampled_from([WorkerKind.FUNCTION, WorkerKind.WORKER, WorkerKind.ASYNC]),
+        "kind": st.sampled_from([HandlerKind.FUNCTION, HandlerKind.CLASS, HandlerKind.ASYNC]),
         "concurrency": st.none() | st.integers(1, 5),
         "processes": st.none() | st.integers(1, 3),
     }
@@ -106,13 +106,13 @@ def check(pool):
         if declared.concurrency or declared.processes:
             each = declared.concurrency or 1
             most = each * (declared.processes or 1)
-        elif declared.kind == WorkerKind.WORKER:
+        elif declared.kind == HandlerKind.CLASS:
             each, most = 1, pool.size.processes
         else:
             each = most = pool.size.processes * pool.size.threads
         assert max(running) <= each
         assert sum(running) <= most
-        if queue.waiting and sum(running) < most and declared.kind != WorkerKind.ASYNC:
+        if queue.waiting and sum(running) < most and declared.kind != HandlerKind.ASYNC:
             for executor, its in zip(pool.members, running, strict=True):
                 assert its == each or pool.threads(executor) == pool.size.threads, "a thread is idle"
 

@@ -12,7 +12,7 @@ from postroom.core.consumer.log import Log
 from postroom.core.consumer.quarantine import Quarantine
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import WorkerKind
+from postroom.core.queues.assign import HandlerKind
 from tests.core.consumer.queue_states import queue_state
 
 
@@ -72,7 +72,7 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
 def queue_of(name, active=None):
     queue = queue_state(
         QueueDeclaration(
-            name=name, kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000
+            name=name, kind=HandlerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000
         ),
         active,
     )

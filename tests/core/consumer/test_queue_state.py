@@ -15,11 +15,11 @@ from postroom.core.consumer.in_flight import InFlight, InFlightEvent, InFlightSt
 from postroom.core.consumer.log import Log
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import WorkerKind
+from postroom.core.queues.assign import HandlerKind
 from tests.core.consumer.queue_states import queue_state
 
 DECLARATION = QueueDeclaration(
-    name="q", kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None
+    name="q", kind=HandlerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None
 )
 
 

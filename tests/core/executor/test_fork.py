@@ -96,8 +96,8 @@ def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage
 def test_a_thread_of_postroom_that_has_ended_does_not_prevent_forking(stage):
     """Such a thread creates the broker. Before Python 3.13, ``threading.enumerate`` lists it for ever."""
     ended = """
-from postroom.base.system.threads import apart
-task = f"/proc/self/task/{apart(threading.get_native_id, 'postroom-imports', 60)}"
+from postroom.base.system.threads import call_with_timeout
+task = f"/proc/self/task/{call_with_timeout(threading.get_native_id, 'postroom-imports', 60)}"
 while os.path.exists(task):
     time.sleep(0.01)
 """

@@ -39,7 +39,7 @@ def test_an_unknown_queue_loads_the_workers_once() -> None:
         loads.append(1)
         Queue("late")
 
-    runtime.current().registry.find_workers_with(load)
+    runtime.current().registry.find_handlers_with(load)
     assert registry.find_queue("late").name == "late"
     with pytest.raises(UnknownQueue):
         registry.find_queue("later")

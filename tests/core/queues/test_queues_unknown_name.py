@@ -31,7 +31,7 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
         assert go_on.wait(PATIENCE)
         imports.append(Queue("late-one"))
 
-    runtime.current().registry.find_workers_with(load)
+    runtime.current().registry.find_handlers_with(load)
     found: list[str] = []
 
     def ask() -> None:
@@ -56,5 +56,5 @@ def test_outside_django_too_an_unknown_name_imports_the_application_of_the_setti
     (tmp_path / "late_shop" / "workers.py").write_text("from postroom import Queue\nQueue('late-orders')\n")
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("POSTROOM_APP", "late_shop")
-    runtime.current().registry.find_workers_with(discovery.load_configured)
+    runtime.current().registry.find_handlers_with(discovery.load_configured)
     assert registry.find_queue("late-orders").name == "late-orders"

@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 from postroom.core.runtime.attempt import Attempt, running
-from postroom.core.runtime.worker_loop import WorkerLoop
+from postroom.core.runtime.handler_loop import HandlerLoop
 from testbed.waiting import PATIENCE
 
 
@@ -20,6 +20,6 @@ def test_a_queue_with_many_calls_does_not_starve_another():
         await call_for("lookup", released.set)
         return await asyncio.gather(*waiting)
 
-    loop = WorkerLoop()
+    loop = HandlerLoop()
     assert all(loop.call(main))
     loop.close()

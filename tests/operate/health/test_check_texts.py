@@ -2,7 +2,7 @@ import pytest
 
 from postroom.base.policy.checks import Bounds, Seen, waiting
 from postroom.base.policy.failures import Failure, FailureReport
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.operate.health.check_texts import describe
 
 
@@ -12,6 +12,6 @@ from postroom.operate.health.check_texts import describe
 )
 def test_the_errors_of_a_worker_that_always_fails(delayed: int | None, dead: int, command: str) -> None:
     failures = FailureReport(9.0, [Failure(event, 5.0, 1, "ValueError") for event in "abc"])
-    report = WorkerReport("c", "q", 60.0, 1, None, 0.0, 0, 0, None, None, failures=failures)
+    report = ConsumerReport("c", "q", 60.0, 1, None, 0.0, 0, 0, None, None, failures=failures)
     seen = Seen(0, 1, dead, False, [report], delayed=delayed)
     assert describe("q", seen, waiting(seen, Bounds()), Bounds())[1] == command

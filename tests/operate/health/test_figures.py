@@ -37,7 +37,7 @@ def test_the_figures_of_queues(postroom: Room) -> None:
 def test_a_queue_that_only_the_workers_declare_is_found(postroom: Room) -> None:
     Queue("orders")
     imported: list[object] = []
-    runtime.current().registry.find_workers_with(lambda: imported.append(Queue("mail")))
+    runtime.current().registry.find_handlers_with(lambda: imported.append(Queue("mail")))
     assert list(queue_figures()) == list(queue_figures("orders")) == ["orders"]
     assert not imported
     assert queue_figures("mail")["mail"].ready == 0
@@ -48,7 +48,7 @@ def test_the_workers_name_the_queues_that_the_broker_cannot_list(
 ) -> None:
     Queue("orders")
     imported: list[object] = []
-    runtime.current().registry.find_workers_with(lambda: imported.append(Queue("mail")))
+    runtime.current().registry.find_handlers_with(lambda: imported.append(Queue("mail")))
     monkeypatch.setattr(runtime.broker(), "lists_queues", False)
     assert list(queue_figures()) == ["mail", "orders"]
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from postroom.base.policy.checks import Bounds, Level
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
@@ -84,7 +84,7 @@ class Silenced(MemoryBroker):
         found = super().all_figures(queues)
         return {queue: structs.replace(figures, consumers=1, ready=3) for queue, figures in found.items()}
 
-    def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[WorkerReport]:
+    def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[ConsumerReport]:
         raise BrokerError("RabbitMQ is low on memory")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.connect import connect
@@ -127,7 +127,7 @@ def test_a_consumer_that_ends_no_event_records_its_backlog(
 ) -> None:
     monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
     stage.publish("plain", *[{"n": n} for n in range(7)])
-    stuck, history = WorkerReport("consumer", "plain", 99, 1, None, 0, 0, 2, None, None), reading()
+    stuck, history = ConsumerReport("consumer", "plain", 99, 1, None, 0, 0, 2, None, None), reading()
 
     async def write() -> None:
         writing = asyncio.create_task(metrics.MetricsWriter(stage.broker, metrics.Metrics(), lambda: [stuck]).run())

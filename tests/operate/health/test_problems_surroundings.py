@@ -11,7 +11,7 @@ import pytest
 
 from postroom import configure
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.system.disks import Disk
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
@@ -67,7 +67,7 @@ def test_the_disk_of_a_local_server(postgres_server: Postgres, monkeypatch: pyte
 
 def test_consumers_on_one_host_have_one_disk(broker: Broker) -> None:
     reports = [
-        WorkerReport("c", "q", 1, 1, None, 0, 0, 0, None, None, disks=[Disk(host, "/srv", GIB, 20 * GIB)])
+        ConsumerReport("c", "q", 1, 1, None, 0, 0, 0, None, None, disks=[Disk(host, "/srv", GIB, 20 * GIB)])
         for host in ("a", "a", "b")
     ]
     assert [each.subject for each in of_surroundings(broker, reports)] == ["disk a:/srv", "disk b:/srv"]

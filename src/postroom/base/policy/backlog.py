@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from .report import KeyShare, WorkerReport, backlog, pooled
+from .report import ConsumerReport, KeyShare, backlog, pooled
 
 BASELINE: Final = 60  # minutes with events that say what is usual
 SLOWER: Final = 2.0  # the factor by which events must be slower to explain a backlog
@@ -62,7 +62,7 @@ class Causes(Struct, frozen=True):
 def causes(
     ready: int,
     oldest: float | None,
-    reports: Sequence[WorkerReport],
+    reports: Sequence[ConsumerReport],
     keys: Sequence[KeyShare],
     minutes: Sequence[Minute],
     now: float,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from .failures import MANY, Failure, FailureReport, always_failing, fails_intermittently, needs_newer_code
-from .report import Running, WorkerReport, backlog, main_occupant, pooled, stranger, time_to_clear
+from .report import ConsumerReport, Running, backlog, main_occupant, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
 ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no worker is known
@@ -99,8 +99,8 @@ class Seen(Struct, frozen=True):
     consumers: int
     dead: int
     paused: bool
-    reports: Sequence[WorkerReport]
-    stopping: Sequence[WorkerReport] = ()
+    reports: Sequence[ConsumerReport]
+    stopping: Sequence[ConsumerReport] = ()
     delayed: int | None = None
     oldest: float | None = None
     former: Sequence[FailureReport] = ()
@@ -224,7 +224,7 @@ def answering(seen: Seen) -> int:
     return len(seen.reports) + len(seen.stopping)
 
 
-def longest(reports: Sequence[WorkerReport]) -> Running | None:
+def longest(reports: Sequence[ConsumerReport]) -> Running | None:
     """Returns the event that has been running longest, if any."""
     running = [each for report in reports for each in report.running]
     return max(running, key=lambda event: event.seconds, default=None)
@@ -254,14 +254,14 @@ def unrelayed(age: float | None, relays: int | None) -> bool:
     return relays == 0 and age is not None and age > UNRELAYED
 
 
-def motionless(reports: Sequence[WorkerReport]) -> float:
+def motionless(reports: Sequence[ConsumerReport]) -> float:
     """Returns the seconds since any of these consumers finished an event or found the queue empty. If none ever did,
     returns the longest uptime."""
     moved = [age for report in reports for age in (report.quiet, report.emptied) if age is not None]
     return min(moved) if moved else max((report.up for report in reports), default=0.0)
 
 
-def _stuck_after(reports: Sequence[WorkerReport], bounds: Bounds) -> float:
+def _stuck_after(reports: Sequence[ConsumerReport], bounds: Bounds) -> float:
     """Returns the seconds without a finished event after which the queue counts as stuck. Slow events and a low rate
     limit extend that time."""
     intervals = [report.limited.interval for report in reports if report.limited]

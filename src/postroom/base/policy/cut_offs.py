@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from .report import WorkerReport
+from .report import ConsumerReport
 
 SAME_EVENT: Final = 2
 """The number of shutdowns that must have cut off one event."""
@@ -31,7 +31,7 @@ class CutOff(Struct, frozen=True):
     limit: float | None
 
 
-def repeated(cut_offs: Sequence[CutOff], reports: Sequence[WorkerReport], now: float) -> list[CutOff]:
+def repeated(cut_offs: Sequence[CutOff], reports: Sequence[ConsumerReport], now: float) -> list[CutOff]:
     """Returns the cut-offs of the event or the job of a queue that deploys keep cutting off, oldest first. Returns an
     empty list if there is none, or if the queue's consumers have a longer grace period now."""
     graces = [report.grace or 0.0 for report in reports if not report.stopping]

@@ -164,7 +164,7 @@ class HistoryProgress(Struct, frozen=True):
     written: int = 0
 
 
-class WorkerReport(Struct, frozen=True):
+class ConsumerReport(Struct, frozen=True):
     """One consumer's status for one queue. Times are in seconds. None means never, or not known yet."""
 
     consumer: str
@@ -216,7 +216,7 @@ class WorkerReport(Struct, frozen=True):
         return max(0, self.in_hand - self.started)
 
 
-def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bool:
+def complete(reports: Sequence[ConsumerReport], expected: Mapping[str, int]) -> bool:
     """Returns whether all expected consumers have answered. ``expected`` counts each queue's consumers, without the
     stopping ones. Where it is 0, any one answer is enough."""
     staying = Counter(report.queue for report in reports if not report.stopping)
@@ -230,7 +230,7 @@ def busiest(keys: Counter[str]) -> KeyShare | None:
     return next((KeyShare(key, events, keys.total()) for key, events in keys.most_common(1) if key), None)
 
 
-def main_occupant(reports: Sequence[WorkerReport]) -> Occupant | None:
+def main_occupant(reports: Sequence[ConsumerReport]) -> Occupant | None:
     """Returns the queue that runs the most events in this queue's pools, or None if this queue runs any itself."""
     occupants = [each for report in reports for each in report.occupants]
     if not occupants or any(report.running for report in reports):
@@ -242,14 +242,14 @@ def main_occupant(reports: Sequence[WorkerReport]) -> Occupant | None:
     return Occupant(main.queue, events[main.queue], main.longest)
 
 
-def stranger(reports: Sequence[WorkerReport], project: Collection[str]) -> WorkerReport | None:
+def stranger(reports: Sequence[ConsumerReport], project: Collection[str]) -> ConsumerReport | None:
     """Returns the first report whose project has no name in common with ``project``, or None. An empty project is
     unknown, and is never taken for another one."""
     others = (report for report in reports if report.project and project)
     return next((report for report in others if set(project).isdisjoint(report.project)), None)
 
 
-def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
+def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None:
     """Estimates the seconds until the backlog is drained if no new events arrive, or returns None if that is unknown.
     ``ready`` is the number of events in the broker's queue."""
     events = backlog(ready, reports)
@@ -272,12 +272,12 @@ def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
     return seconds
 
 
-def busy_keys(reports: Sequence[WorkerReport]) -> list[BusyKey]:
+def busy_keys(reports: Sequence[ConsumerReport]) -> list[BusyKey]:
     """Returns the keys with the most waiting events, the busiest first. All consumers see the same lines."""
     return next((report.keys.busiest for report in reports if report.keys), [])
 
 
-def binding_limit(ready: int, reports: Sequence[WorkerReport]) -> Limited | None:
+def binding_limit(ready: int, reports: Sequence[ConsumerReport]) -> Limited | None:
     """Returns the queue's limits if they hold its backlog back, so that further consumers would not help."""
     limited = next((report.limited for report in reports if report.limited), None)
     mean, slots = pooled(reports)
@@ -287,7 +287,7 @@ def binding_limit(ready: int, reports: Sequence[WorkerReport]) -> Limited | None
     return limited if limited.least_time(events, mean) >= events * (mean / slots) else None
 
 
-def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
+def backlog(ready: int, reports: Sequence[ConsumerReport]) -> int:
     """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits.
     Those behind a retry or a hold of their key do not count, because no consumer could start them."""
     blocked = max((report.keys.blocked for report in reports if report.keys), default=0)
@@ -295,12 +295,12 @@ def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
     return max(0, ready - blocked) + put_off(reports) + prefetched
 
 
-def put_off(reports: Sequence[WorkerReport]) -> int:
+def put_off(reports: Sequence[ConsumerReport]) -> int:
     """Returns the number of events that the queue's limits have postponed."""
     return sum(report.limited.put_off for report in reports if report.limited)
 
 
-def pooled(reports: Sequence[WorkerReport]) -> tuple[float | None, int]:
+def pooled(reports: Sequence[ConsumerReport]) -> tuple[float | None, int]:
     """Returns an event's mean run time over all consumers, and their total number of slots. A consumer that has not
     finished an event yet is assumed to be as fast as the others."""
     known = [report for report in reports if report.mean is not None]

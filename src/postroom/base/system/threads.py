@@ -140,7 +140,7 @@ class _GreenletGate:
 Gate = _ThreadGate | _GreenletGate
 
 
-def apart(work: Callable[[], T], name: str, seconds: float) -> T:
+def call_with_timeout(work: Callable[[], T], name: str, seconds: float) -> T:
     """Calls ``work`` on a new thread, where no signal handler can interrupt its imports. Returns its result or raises
     its exception. Raises TimeoutError after ``seconds``, while ``work`` continues.
 
@@ -175,7 +175,7 @@ def off_the_loop(work: Callable[[], T], seconds: float = 30.0) -> T:
     """Returns ``work()``. If an event loop runs on this thread, calls it on another, and waits up to ``seconds``."""
     import asyncio
 
-    return work() if asyncio._get_running_loop() is None else apart(work, "postroom-results", seconds)
+    return work() if asyncio._get_running_loop() is None else call_with_timeout(work, "postroom-results", seconds)
 
 
 def in_background(work: Callable[[], T], name: str = "postroom-background") -> "Future[T]":

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from postroom.base.policy.report import InHand, WorkerReport, complete
+from postroom.base.policy.report import ConsumerReport, InHand, complete
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, expanded
 from postroom.brokers.questions import (
@@ -30,7 +30,7 @@ class Asking(ABC):
         consumer may answer twice. Returns when ``take`` returns true, when all have answered (if the broker can
         tell), or after ``seconds``. Raises BrokerError."""
 
-    def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[WorkerReport]:
+    def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[ConsumerReport]:
         """Asks the consumers of the queues in ``expected`` for their workers' state, and returns the reports that
         arrive within ``seconds``. Raises BrokerError.
 
@@ -38,7 +38,7 @@ class Asking(ABC):
         ``knows_consumers`` waits for these too. Another returns when the expected number has answered, or,
         with ``everyone``, waits for the whole time."""
         everyone = everyone or self.knows_consumers
-        found: dict[tuple[str, str, str], WorkerReport] = {}
+        found: dict[tuple[str, str, str], ConsumerReport] = {}
 
         def take(consumer: str, answer: Answer) -> bool:
             for report in expanded(answer) if isinstance(answer, list) else ():

@@ -23,13 +23,13 @@ from .rows import (
     PAGE_SIZE,
     Deferral,
     Entry,
-    Hand,
     Head,
     Held,
-    Kept,
+    HeldEvents,
     Line,
     Row,
     RowSource,
+    UniqueWinner,
 )
 from .tree import DUPLICATES, HAND, LineTree, leaf
 from .unique import UniqueKeys, kept_for
@@ -41,7 +41,7 @@ MAX_SKIPPED: Final = 5000  # cancelled events that one call of ``take`` passes
 
 _CURSOR: Final = "c"
 
-_hand_decoder: Final = msgpack.Decoder(Hand)
+_hand_decoder: Final = msgpack.Decoder(HeldEvents)
 _cursor_decoder: Final = msgpack.Decoder(dict[str, bytes])
 _EMPTY_DICT: Final = msgpack.encode({})
 
@@ -87,7 +87,7 @@ class Lines:
         """Returns the broker's own record of the events that are filed. The broker changes it in place."""
         return self._tree.rows.get(_CURSOR, _cursor_decoder, _EMPTY_DICT)
 
-    def hand(self, holder: int) -> Hand:
+    def held_events(self, holder: int) -> HeldEvents:
         """Returns the events that a session holds. Do not change them."""
         if holder not in self.head.holders:
             return {}
@@ -99,7 +99,7 @@ class Lines:
 
     # Filing
 
-    def file(self, arrivals: Sequence[Arrival]) -> None:
+    def add_arrivals(self, arrivals: Sequence[Arrival]) -> None:
         """Appends events to their lines, and moves the duplicates among them to ``DUPLICATES``."""
         if inherited := self.head.inherited:
             self.head.inherited = inherited - {arrival.number for arrival in arrivals}
@@ -202,7 +202,7 @@ class Lines:
         """Hands a session up to ``most`` further events of the lines that its ``leaders`` have just filled, and
         ``each_slot`` for each event that may run. The session enforces the limit of those lines itself, and nobody
         else gets their events meanwhile. So short events do not wait for the broker between two starts."""
-        hand = self.hand(holder)
+        hand = self.held_events(holder)
         paths = dict.fromkeys(self._followed_path(hand[leader.number].path) for leader in leaders)
         followed = [path for path in paths if path is not None and self._is_filled_by(leaf(path), holder, slots)]
         limit = self._tree.limits[self.rules.followed_level or QUEUE][0]
@@ -223,9 +223,9 @@ class Lines:
             taken.append(Taken(number, returns, True, winner))
         return taken
 
-    def load(self, holder: int, without: Collection[int] = ()) -> int:
+    def runnable_count(self, holder: int, without: Collection[int] = ()) -> int:
         """Returns how many of a session's events can run at the same time, if those in ``without`` have ended."""
-        hand = self.hand(holder)
+        hand = self.held_events(holder)
         paths = [held.path for number, held in hand.items() if number not in without and held.path != (DUPLICATES,)]
         level = self.rules.followed_level
         if level is None or not (limit := self._tree.limits[level][0]):
@@ -308,11 +308,13 @@ class Lines:
     def _interval_of(self, name: str) -> float:
         return self._tree.limits[name[:1]][1]
 
-    def _hand_over(self, holder: int, number: int, path: LinePath, priority: int, kept: Kept | None = None) -> int:
+    def _hand_over(
+        self, holder: int, number: int, path: LinePath, priority: int, kept: UniqueWinner | None = None
+    ) -> int:
         """Makes a session the holder of an event, and returns how often it was delivered in vain."""
         returns = self.head.returns.pop(number, 0)
         self.head.holders.add(holder)
-        self.hand(holder)[number] = Held(path, priority, returns, kept)
+        self.held_events(holder)[number] = Held(path, priority, returns, kept)
         return returns
 
     # Releasing
@@ -331,7 +333,7 @@ class Lines:
 
     def refund(self, holder: int, numbers: Iterable[int]) -> None:
         """Gives the rates back the starts of held events that have not run, unless a later start has followed."""
-        hand = self.hand(holder)
+        hand = self.held_events(holder)
         for number in numbers:
             path = hand[number].path
             if path == (DUPLICATES,):
@@ -368,7 +370,7 @@ class Lines:
         by_number = {claim.number: claim for claim in claims}
         for holder in holders:
             left: dict[int, int | None] = {}  # the events that nobody holds, with their returns
-            for number in list(self.hand(holder)):
+            for number in list(self.held_events(holder)):
                 claim = by_number.get(number)
                 if claim is None:
                     left[number] = None
@@ -425,14 +427,14 @@ class Lines:
                 if self._interval_of(name) and not self._knows_starts:  # it may have started just now
                     line.next_start = self.now + self._interval_of(name)
 
-    def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: Kept | None) -> None:
+    def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None) -> None:
         self.head.returns[claim.number] = claim.returns
         self._hand_over(holder, claim.number, path, priority, kept)
         for line in self._counting_lines(path):
             line.running[holder] = line.running.get(holder, 0) + 1
 
     def _let_go(self, holder: int, numbers: Iterable[int]) -> list[tuple[int, Held]]:
-        hand = self.hand(holder)
+        hand = self.held_events(holder)
         released = [(number, hand.pop(number)) for number in numbers]
         self._tree.rows.load(name for _, held in released for name in held.path)
         for _, held in released:

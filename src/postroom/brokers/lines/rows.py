@@ -48,7 +48,7 @@ class Deferral(StrEnum):
     DEBOUNCE = "debounce"
 
 
-class Kept(Struct, array_like=True):
+class UniqueWinner(Struct, array_like=True):
     """The event with which new events of a unique key are compared. ``since`` is when the debounce began."""
 
     number: int
@@ -76,7 +76,7 @@ class Line(Struct, array_like=True):
     """The time at which the rate allows the next start."""
     deferral: Deferral | None = None
     deferred_until: float = 0.0
-    kept: Kept | None = None
+    kept: UniqueWinner | None = None
     retrying: int = 0
     """The event whose retry defers the line."""
     held_until: float = 0.0
@@ -84,7 +84,7 @@ class Line(Struct, array_like=True):
     starts: int = 0
     last_start: int = 0
     """The event that has last advanced ``next_start``."""
-    started: Kept | None = None
+    started: UniqueWinner | None = None
     """The unique event that has started last, if several of the line may run at a time."""
 
     @property
@@ -136,11 +136,11 @@ class Held(Struct, array_like=True, frozen=True):
     path: LinePath
     priority: int
     returns: int
-    kept: Kept | None = None
+    kept: UniqueWinner | None = None
     """What its line knew of it, if it has a unique key."""
 
 
-Hand = dict[int, Held]
+HeldEvents = dict[int, Held]
 """The events that one session holds, by number."""
 
 

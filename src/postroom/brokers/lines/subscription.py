@@ -53,7 +53,7 @@ class Conflict(Exception):
     """Another session has changed the lines during this round, or has reserved them."""
 
 
-class Standing(Struct, frozen=True):
+class RoundStart(Struct, frozen=True):
     """What a session finds at the beginning of a round. ``now`` is the broker's time."""
 
     now: float
@@ -83,7 +83,7 @@ class LineStore(ABC):
         return nullcontext()
 
     @abstractmethod
-    def begin(self, known_version: int | None, is_urgent: bool) -> Standing:
+    def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         """Begins a round. With ``is_urgent``, earlier ones have failed, and other sessions should let it finish."""
 
     @abstractmethod
@@ -221,7 +221,7 @@ class KeyedSubscription:
     def _is_running_low(self) -> bool:
         if self._lines is None or not self._held or not self._lines.knows_hand(self.store.holder):
             return True
-        load = self._lines.load(self.store.holder, without=self._deleted)
+        load = self._lines.runnable_count(self.store.holder, without=self._deleted)
         return load < self._load and 2 * load <= self.demand.slots + self.prefetch
 
     # A round
@@ -271,7 +271,7 @@ class KeyedSubscription:
                 return
             time.sleep(max(0.0, self.due - time.monotonic()))
 
-    def _open(self, standing: Standing, cached: Lines | None) -> Lines | None:
+    def _open(self, standing: RoundStart, cached: Lines | None) -> Lines | None:
         """Returns the current lines, which are built again if necessary, or None if this session must step aside."""
         rules, holder = self.demand.rules, self.store.holder
         if standing.has_foreign:
@@ -301,7 +301,7 @@ class KeyedSubscription:
             self._has_arrivals = True
         return lines
 
-    def _release(self, lines: Lines, standing: Standing) -> None:
+    def _release(self, lines: Lines, standing: RoundStart) -> None:
         """Releases the events that this session no longer holds, and those of sessions that have left."""
         holder = self.store.holder
         lines.wake()
@@ -314,7 +314,7 @@ class KeyedSubscription:
         ):
             lines.reconcile(absent, self.store.claims())
             self._reconciled_at = standing.now
-        gone = lines.hand(holder).keys() - self._held
+        gone = lines.held_events(holder).keys() - self._held
         lines.refund(holder, [number for number in gone & self._rated.keys() if self._rated[number].is_unstarted])
         lines.release(holder, gone & self._deleted)
         for number in gone - self._deleted:
@@ -328,7 +328,7 @@ class KeyedSubscription:
         if not self._has_arrivals or not self.prefetch:
             return self._has_arrivals
         arrivals, has_more = self.store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
-        lines.file(self._with_keys(arrivals))
+        lines.add_arrivals(self._with_keys(arrivals))
         if not has_more:
             self._filing_since = None
         elif self._filing_since is None:
@@ -346,7 +346,7 @@ class KeyedSubscription:
                 lacking[number] = structs.replace(event, headers=rules.with_keys(event.headers, body))
         return [lacking.get(event.number, event) for event in events] if lacking else events
 
-    def _take(self, lines: Lines, standing: Standing, is_filing: bool) -> list[Taken]:
+    def _take(self, lines: Lines, standing: RoundStart, is_filing: bool) -> list[Taken]:
         """Takes the events that this session has room for, and records whether it is left with a free slot."""
         holder, demand, head = self.store.holder, self.demand, lines.head
         head.idle &= standing.subscribers
@@ -361,9 +361,9 @@ class KeyedSubscription:
             most = min(self._room_for_followers(lines), self._batch_size - len(taken))
             taken += lines.take_followers(holder, list(taken), demand.slots, demand.followers, max(0, most))
         if head.duplicates:
-            held = sum(event.path == (DUPLICATES,) for event in lines.hand(holder).values())
+            held = sum(event.path == (DUPLICATES,) for event in lines.held_events(holder).values())
             taken += lines.take_duplicates(holder, min(MAX_DUPLICATES - held, self._batch_size))
-        if lines.load(holder) < min(demand.slots, self.prefetch):
+        if lines.runnable_count(holder) < min(demand.slots, self.prefetch):
             head.idle.add(holder)
         else:
             head.idle.discard(holder)
@@ -373,11 +373,11 @@ class KeyedSubscription:
         """Returns how many more events this session may take. It fetches none ahead that an idle one could start."""
         holder = self.store.holder
         most = min(self.demand.slots, self.prefetch) if lines.head.idle - {holder} else self.prefetch
-        return max(0, most - lines.load(holder))
+        return max(0, most - lines.runnable_count(holder))
 
     def _room_for_followers(self, lines: Lines) -> int:
-        held, demand = len(lines.hand(self.store.holder)), self.demand
-        room = min(MAX_FOLLOWERS, demand.slots * demand.followers) - (held - lines.load(self.store.holder))
+        held, demand = len(lines.held_events(self.store.holder)), self.demand
+        room = min(MAX_FOLLOWERS, demand.slots * demand.followers) - (held - lines.runnable_count(self.store.holder))
         return min(room, self.prefetch - held) if demand.is_strict else room
 
     def _received(self, taken: Sequence[Taken], deliveries: Mapping[int, Delivery]) -> None:
@@ -403,11 +403,11 @@ class KeyedSubscription:
         elif len(taken) >= self._batch_size:
             self._batch_size = min(MAX_BATCH_SIZE, 2 * self._batch_size)
 
-    def _plan(self, lines: Lines, standing: Standing, has_changed: bool) -> None:
+    def _plan(self, lines: Lines, standing: RoundStart, has_changed: bool) -> None:
         """Sets the time of the next round, and wakes idle sessions if this one leaves work behind."""
         holder = self.store.holder
         is_taking = self.prefetch > 0 and not standing.is_paused and holder in standing.subscribers
-        self._load = lines.load(holder)
+        self._load = lines.runnable_count(holder)
         self._is_shared_with_idle = bool(lines.head.idle - {holder})
         self.has_room = is_taking and self._room(lines) > 0
         self.is_owed = self.has_room and lines.is_startable

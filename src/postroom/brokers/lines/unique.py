@@ -13,7 +13,7 @@ from postroom.base.policy.key_rules import LinePath, Uniqueness, unique_key
 from postroom.base.wire import headers as h
 
 from .events import Arrival, Claimed, EventLookup
-from .rows import Deferral, Kept
+from .rows import Deferral, UniqueWinner
 from .tree import DUPLICATES, LineTree, leaf
 
 _WINNERS: Final = "w"
@@ -22,11 +22,13 @@ _winners_decoder: Final = msgpack.Decoder(dict[int, str])
 _NO_WINNERS: Final = msgpack.encode({})
 
 
-def kept_for(event: Arrival | Claimed, uniqueness: Uniqueness, since: float) -> Kept:
+def kept_for(event: Arrival | Claimed, uniqueness: Uniqueness, since: float) -> UniqueWinner:
     """Returns what a line remembers of an event with a unique key."""
     key = unique_key(event.headers)
     assert key is not None
-    return Kept(event.number, key, event.published, since, uniqueness.keep, event.id, h.priority(event.headers))
+    return UniqueWinner(
+        event.number, key, event.published, since, uniqueness.keep, event.id, h.priority(event.headers)
+    )
 
 
 class UniqueKeys:
@@ -62,7 +64,7 @@ class UniqueKeys:
             self._tree.defer(leaf(path), Deferral.DEBOUNCE, quiet_at)
         return is_kept
 
-    def start(self, number: int, path: LinePath) -> Kept | None:
+    def start(self, number: int, path: LinePath) -> UniqueWinner | None:
         """Records that an event leaves its line to run. Returns what the line knew of it, if it was the kept one."""
         line = self._tree.line(leaf(path))
         event = line.kept
@@ -74,7 +76,7 @@ class UniqueKeys:
             line.started = event
         return event
 
-    def take_back(self, event: Kept, path: LinePath) -> int | None:
+    def take_back(self, event: UniqueWinner, path: LinePath) -> int | None:
         """Compares an event that returns from a session with those that have come since. Returns the priority at
         which it waits again, or None if it has been replaced."""
         line = self._tree.line(leaf(path))
@@ -101,7 +103,7 @@ class UniqueKeys:
             line.kept = event
         return event.priority
 
-    def _rival_of(self, event: Kept, path: LinePath) -> Kept | None:
+    def _rival_of(self, event: UniqueWinner, path: LinePath) -> UniqueWinner | None:
         """Returns the event that the line keeps for the same key. Forgets one that has been cancelled."""
         line = self._tree.line(leaf(path))
         kept = line.kept
@@ -111,7 +113,7 @@ class UniqueKeys:
             return None
         return kept if kept is not None and kept.key == event.key else None
 
-    def _prevails(self, later: Kept, earlier: Kept) -> bool:
+    def _prevails(self, later: UniqueWinner, earlier: UniqueWinner) -> bool:
         """Returns whether the event that has come to its line ``later`` is kept. An expired one displaces none."""
         if self._events.has_expired(later.number, self._tree.now):
             return False
@@ -119,7 +121,7 @@ class UniqueKeys:
             return True
         return later.keep == "latest" and later.published >= earlier.published
 
-    def _replace(self, rival: Kept, event: Kept, path: LinePath) -> None:
+    def _replace(self, rival: UniqueWinner, event: UniqueWinner, path: LinePath) -> None:
         """Gives an event the position of its waiting rival, or a new one if its own priority is higher. A rival that
         is held, or deep in a long line, stays."""
         fifos = self._tree.fifos(leaf(path))
@@ -134,11 +136,11 @@ class UniqueKeys:
         event.priority = priority
         self._raise_priority(event, own_priority, path)
 
-    def _merge_into(self, kept: Kept, duplicate: Kept, path: LinePath) -> None:
+    def _merge_into(self, kept: UniqueWinner, duplicate: UniqueWinner, path: LinePath) -> None:
         self.discard(duplicate.number, kept.id)
         self._raise_priority(kept, duplicate.priority, path)
 
-    def _raise_priority(self, event: Kept, priority: int, path: LinePath) -> None:
+    def _raise_priority(self, event: UniqueWinner, priority: int, path: LinePath) -> None:
         fifos = self._tree.fifos(leaf(path))
         waits_at = fifos.priority_of(event.number)
         event.priority = max(event.priority, priority)

@@ -16,7 +16,7 @@ from msgspec import Struct, msgpack
 from postroom.base.wire.message import Headers
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row
-from postroom.brokers.lines.subscription import Conflict, LineStore, Standing
+from postroom.brokers.lines.subscription import Conflict, LineStore, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import decoded
@@ -70,7 +70,7 @@ class PostgreSQLLines(LineStore):
     def _place(self) -> int:
         return claims.EXCLUSIVE_PLACE if self._subscription.is_exclusive else claims.LINES_PLACE
 
-    def begin(self, known_version: int | None, is_urgent: bool) -> Standing:
+    def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         self._returned_claims.clear()
         self._filed_lanes = []
         standing = self._standing(known_version, is_urgent)
@@ -80,7 +80,7 @@ class PostgreSQLLines(LineStore):
             standing = self._standing(known_version, is_urgent)
         return standing
 
-    def _standing(self, known_version: int | None, is_urgent: bool) -> Standing:
+    def _standing(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         with self._connection.round_trip() as trip:
             if is_urgent:
                 trip.execute(claims.LOCK, (self._lock,))
@@ -95,7 +95,7 @@ class PostgreSQLLines(LineStore):
         self._is_discarded = self._version is None or head == b""
         is_held_back = self._subscription.keys_held_back and self._subscription.is_exclusive
         is_closed = paused or self._subscription.paused or is_held_back  # Only the poll reads the queue's hold.
-        return Standing(self._now, self._version, head, frozenset(subscribers), is_closed, foreign)
+        return RoundStart(self._now, self._version, head, frozenset(subscribers), is_closed, foreign)
 
     def _put_up_fence(self) -> None:
         schema = self._connection.server.schema

@@ -290,7 +290,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._remove_at = now + RENEWAL_GRACE  # the other consumers have probably lost their connections too
             if not registration.continues(self._registration):
                 self._previous.clear()  # other consumers may have these ids now
-                self._post(self._session.tell, lambda listener: listener.rewound())
+                self._post(self._session.tell, lambda listener: listener.on_database_reset())
         self._connection, self._id, self._registration = connection, registration.session, registration
         self._epoch = str(registration.history[0])
         self._keys_from = now + registration.keys_in
@@ -394,7 +394,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         if adopted and not self._previous:
             # Fetching the events may wait for a locked table. Their workers go on as long as this is repeated in
             # time.
-            self._post(self._session.tell, lambda listener: listener.kept(began + RECONNECT_GRACE))
+            self._post(self._session.tell, lambda listener: listener.on_lease_extended(began + RECONNECT_GRACE))
             connection.give_up_at(began + SILENCE_WITH_KEYS * RECONNECT_GRACE)
         current = self._new_turn(connection)
         current.adopt([Claim(claim, lane, 0) for claim, lane in adopted])
@@ -570,7 +570,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         question = answers.question_of(queue or "", event or "", how or "")
 
         def answer(listener: Listener) -> None:
-            body = b"\n".join(answers.lines(listener.asked(question)))
+            body = b"\n".join(answers.lines(listener.on_question(question)))
             command = Command(lambda turn: cast("Turn", turn).answer(asker, str(seq), expires, body))
             self.commands.put(command, urgent=True)
 

@@ -164,10 +164,10 @@ async def visit(
     awaited: Collection[str] = (),
     has_workers: bool = False,
 ) -> None:
-    """Passes all events now in the queue, if it exists, to ``judge``, and applies its actions. Kept events return to
-    the queue at the end, in order. A requeued event is replaced by its ``copy`` or, without that, dead-lettered as if
-    it had expired. ``awaited`` has the ids of events still to arrive, and the caller removes them. Unless the queue
-    ``has_workers``, this waits for other readers. Raises BrokerError.
+    """Passes all events now in the queue, if it exists, to ``judge``, and applies its actions. UniqueWinner events
+    return to the queue at the end, in order. A requeued event is replaced by its ``copy`` or, without that,
+    dead-lettered as if it had expired. ``awaited`` has the ids of events still to arrive, and the caller removes
+    them. Unless the queue ``has_workers``, this waits for other readers. Raises BrokerError.
 
     It uses several channels. A prefetch cannot exceed 65,535, and RabbitMQ treats "no limit" as 2,000. Also, RabbitMQ
     searches all unacknowledged events of a channel for each acknowledgement.

@@ -122,7 +122,7 @@ class RabbitMQSession(Session):
             why = await asyncio.shield(self._connection.lost)
             log.warning("%s: the connection to RabbitMQ was lost: %s", self.name, why)
             self._lose_all()
-            self.listener.lost(why)
+            self.listener.on_disconnect(why)
             await self._reconnect()
             # An unresponsive queue is retried separately.
             responsive = [each for each in self._subscriptions.values() if not each.unresponsive]
@@ -130,7 +130,7 @@ class RabbitMQSession(Session):
             if self._connection.alive:
                 log.info("%s: connected to RabbitMQ again", self.name)
                 self._logged.clear()
-                self.listener.regained()
+                self.listener.on_reconnect()
 
     async def _reconnect(self) -> None:
         for seconds in backoffs():
@@ -190,7 +190,7 @@ class RabbitMQSession(Session):
             self._withhold(self._background.start(self._deliver_with_notes(suspects)))
             deliveries = [each for each in deliveries if each not in suspects]
         if deliveries:
-            self.listener.delivered(deliveries)
+            self.listener.on_deliveries(deliveries)
 
     def _withhold(self, task: "asyncio.Task[object]") -> None:
         self._undelivered.add(task)
@@ -209,7 +209,7 @@ class RabbitMQSession(Session):
         for delivery in await self._notes.started(suspects):
             delivery.message.headers[h.SUSPECT] = delivery.returns
         if held := self._without_cancelled([each for each in suspects if each.tag.subscription.holds(each.tag)]):
-            self.listener.delivered(held)
+            self.listener.on_deliveries(held)
 
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
         """Records that a suspect without an ordering key is about to start (see ``suspects``), and returns whether
@@ -464,7 +464,7 @@ class RabbitMQSession(Session):
             why,
             TIMEOUT_ADVICE if outlasted else "",
         )
-        self.listener.voided(queue, why, outlasted)
+        self.listener.on_subscription_lost(queue, why, outlasted)
         # The listener sees a queue and its shards as one queue, so the deliveries of all of them are invalid now.
         for other in self._parts(queue):
             left = channel if other is subscription else other.lose()
@@ -558,7 +558,7 @@ class RabbitMQSession(Session):
         if isinstance(notice, Cancel) and notice.how == notices.WHEN_IT_ARRIVES:
             self._cancelled.add(CancelledEvent(notice.queue, notice.event))
             notice = Cancel(notice.queue, notice.event, Cancelling.UNSTARTED)  # it may have arrived by now
-        answer = self.listener.asked(notice)
+        answer = self.listener.on_question(notice)
         if address:
             reply = Reply({}, msgspec.json.encode(answer))
             self._background.start(self._republisher.reply(address, "", reply, "a question to consumers"))
@@ -588,10 +588,10 @@ class RabbitMQSession(Session):
             if subscription.paused and not before:
                 await subscription.align(connection)
                 subscription.reported_paused = True
-                self.listener.paused(subscription.queue)
+                self.listener.on_pause(subscription.queue)
             elif subscription.reported_paused and not subscription.paused:
                 subscription.reported_paused = False
-                self.listener.resumed(subscription.queue)
+                self.listener.on_resume(subscription.queue)
 
     async def owed(self, queue: str) -> int:
         connection = self._connection

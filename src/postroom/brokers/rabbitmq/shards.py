@@ -190,7 +190,7 @@ class Shard(Subscription):
         self._leaving = True
         self._kept += len(self._end_wait())
         try:
-            self._session.listener.recalled(self.events_of, lambda delivery: delivery.tag.subscription is self)
+            self._session.listener.on_recall(self.events_of, lambda delivery: delivery.tag.subscription is self)
             while channel is self._channel and self._acks.in_hand > self._kept:
                 await asyncio.sleep(DRAIN_INTERVAL)
             if channel is self._channel:

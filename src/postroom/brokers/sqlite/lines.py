@@ -17,7 +17,7 @@ import msgspec
 from postroom.base.wire.message import Headers
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import Row
-from postroom.brokers.lines.subscription import LineStore, Standing
+from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import valid
@@ -94,7 +94,7 @@ class SQLiteLines(LineStore):
         with self._handle.transaction(durable=False) as self._connection:
             yield
 
-    def begin(self, known_version: int | None, is_urgent: bool) -> Standing:
+    def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         self._passed.clear()
         ((registered, paused, self._version, head, *lists),) = self._connection.execute(
             _STANDING, (self._number, self.holder, known_version)
@@ -105,7 +105,7 @@ class SQLiteLines(LineStore):
         # A limited session of release 0.4 stands by if it has subscribed later. Any other shows itself by its events.
         foreign = everyone - subscribers
         has_foreign = bool(foreign & holders) or min(everyone, default=None) in foreign
-        return Standing(time.time(), self._version, head, subscribers, bool(paused), has_foreign, holders)
+        return RoundStart(time.time(), self._version, head, subscribers, bool(paused), has_foreign, holders)
 
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
         states = msgspec.json.decode(self._value(_READ, self._number, _json([escaped_key(key) for key in keys])))

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 from msgspec import structs
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.questions import AnswerCallback, Question
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
@@ -84,9 +84,9 @@ def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener)
     """Sends the listener's answer in as few datagrams as possible: on Linux a socket holds only ten. Stacks that are
     too large for a datagram are left out."""
     datagrams: list[bytes] = []
-    for line in answers.lines(listener.asked(question)):
+    for line in answers.lines(listener.on_question(question)):
         if len(line) >= MAX_RECEIVE_SIZE:
-            report = msgspec.json.decode(line, type=WorkerReport)
+            report = msgspec.json.decode(line, type=ConsumerReport)
             running = [structs.replace(each, stack="") for each in report.running]
             line = msgspec.json.encode(structs.replace(report, running=running))
         if datagrams and len(datagrams[-1]) + len(line) + len(LAST) < MAX_RECEIVE_SIZE:

@@ -6,14 +6,14 @@ from typing import Final
 
 import msgspec
 
-from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.policy.report import ConsumerReport, InHand
 from postroom.brokers.merged_reports import ACCEPTS_MERGED
 from postroom.brokers.questions import Answer, Question, event_question
 
 MAX_LIST_LENGTH: Final = 300
 """A question whose list of queues has more characters asks about all queues instead."""
 
-_reports: Final = msgspec.json.Decoder(WorkerReport)
+_reports: Final = msgspec.json.Decoder(ConsumerReport)
 _of_an_event: "Final[msgspec.json.Decoder[bool | InHand | None]]" = msgspec.json.Decoder(bool | InHand | None)
 
 

@@ -242,7 +242,7 @@ class TableSession(Session):
             self.give_back(unwanted)
             deliveries = [delivery for delivery in deliveries if self._is_wanted(delivery)]
         if deliveries:
-            self._listener.delivered(deliveries)
+            self._listener.on_deliveries(deliveries)
 
     def _is_wanted(self, delivery: Delivery) -> bool:
         queue = delivery.queue
@@ -261,7 +261,7 @@ class TableSession(Session):
         unsubscribed, because they may still be running."""
         if not self._closed:
             self._hold(deliveries)
-            self._listener.delivered(deliveries)
+            self._listener.on_deliveries(deliveries)
 
     def lost(self, why: str, exclusive_until: float) -> None:
         """Invalidates all held deliveries, and tells the listener that the connection is lost."""
@@ -269,14 +269,14 @@ class TableSession(Session):
         self._generation += 1
         self._in_hand.clear()
         self._counts.clear()
-        self.tell(lambda listener: listener.lost(why))
+        self.tell(lambda listener: listener.on_disconnect(why))
 
     def paused(self, queue: str, pause: Pause | None) -> None:
         if self._closed or queue not in self._prefetch:
             return
         if pause is None:
-            self._listener.resumed(queue)
+            self._listener.on_resume(queue)
         elif pause.seconds == math.inf:
-            self._listener.paused(queue)
+            self._listener.on_pause(queue)
         else:
-            self._listener.held(queue, pause.seconds)
+            self._listener.on_hold(queue, pause.seconds)

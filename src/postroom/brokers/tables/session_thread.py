@@ -118,7 +118,7 @@ class SessionThread(ABC, Generic[S]):
     def _entered(self) -> None:
         """Reports to the loop that the session is registered, for the first time or after a loss."""
         if self._started.done():
-            self._post(self._session.tell, lambda listener: listener.regained())
+            self._post(self._session.tell, lambda listener: listener.on_reconnect())
         self._post(_answer, self._started, None)
 
     def _update_keyed(self, subscription: TableSubscription, new_store: Callable[[], LineStore]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.formatting import some_of
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.settings import default_grace
@@ -42,7 +42,7 @@ from .metrics import MetricsWriter
 from .metrics_backlog import FEW_QUEUES
 from .other_projects import look_for_other_projects
 from .placement import Placement
-from .schedule_publisher import Schedules
+from .schedule_publisher import SchedulePublishers
 from .status import Status
 from .systemd import Systemd
 from .time_limits import compare_with_broker
@@ -180,16 +180,16 @@ class Consumer:
             self._broker, loop, own_name, consumer_log, self._hooks, executors, self._reports
         )
         self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
-        self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
+        self._schedules = SchedulePublishers(self._broker, deliveries.missed_ticks.is_blocked)
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics, self._reports_for_metrics)
         self._status = Status(deliveries, executors, self._watchdog, own_name, declared.project)
 
-    def _reports(self, queues: Collection[str]) -> list[WorkerReport]:
+    def _reports(self, queues: Collection[str]) -> list[ConsumerReport]:
         return self._status.reports(queues)
 
-    def _reports_for_metrics(self) -> list[WorkerReport]:
+    def _reports_for_metrics(self) -> list[ConsumerReport]:
         """Returns the reports of the queues that have work or have had attempts, or of all if they are few."""
         if len(self._deliveries.queues) <= FEW_QUEUES:
             return self._reports(self._deliveries.queues)

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.policy.failures import Origin
-from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.policy.report import ConsumerReport, InHand
 from postroom.base.policy.verdict import Moment
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
@@ -56,7 +56,7 @@ class Deliveries:
         log: Log,
         hooks: Hooks,
         executors: Executors | None = None,
-        report: Callable[[Collection[str]], list[WorkerReport]] = lambda queues: [],
+        report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.queues: dict[str, QueueState] = {}
@@ -194,7 +194,7 @@ class Deliveries:
 
     # Events
 
-    def delivered(self, deliveries: list[Delivery]) -> None:
+    def on_deliveries(self, deliveries: list[Delivery]) -> None:
         self.cycle.receive(deliveries)
 
     # The connection
@@ -204,32 +204,32 @@ class Deliveries:
         await self._recoveries.close()
         await self.session.close()
 
-    def lost(self, why: str) -> None:
+    def on_disconnect(self, why: str) -> None:
         log.warning("the broker is gone (%s); reconnecting", why)
         self.connected = False
         for queue in self.queues.values():
             self._clear(queue)
         stop_at = max(self.session.exclusive_until - STOP_AHEAD, time.monotonic() + STOP_AHEAD)
         for event in self.in_flight.running():
-            if event.held and self.queues[event.delivery.queue].gate.is_exclusive(event):
+            if event.is_delivery_valid and self.queues[event.delivery.queue].gate.is_exclusive(event):
                 event.stop_at = stop_at
         self.in_flight.take_back()
 
-    def kept(self, exclusive_until: float) -> None:
+    def on_lease_extended(self, exclusive_until: float) -> None:
         """Delays the time at which running ordered and limited events are killed after a lost connection, because the
         broker keeps their keys for this consumer until the monotonic time ``exclusive_until``."""
         for event in self.in_flight.running():
-            if not event.void:
+            if not event.is_outcome_stale:
                 event.stop_at = max(event.stop_at, exclusive_until - STOP_AHEAD)
 
-    def rewound(self) -> None:
+    def on_database_reset(self) -> None:
         log.warning(
             "the database may have crashed, failed over or been restored, and lack the workers' writes: each event"
             " that it still has runs again, even if it has finished here"
         )
         self.in_flight.rewind()
 
-    def voided(self, queue: str, why: str, outlasted: bool) -> None:
+    def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
         its = self.queues[queue]
         its.outlasts = its.outlasts or outlasted
         self._clear(its)
@@ -241,32 +241,32 @@ class Deliveries:
         queue.after_outage = True
         queue.clear()
 
-    def regained(self) -> None:
+    def on_reconnect(self) -> None:
         log.warning("the broker is back")
         self.connected = True
         self._recoveries.report_lost_deliveries()
 
-    def paused(self, queue: str) -> None:
+    def on_pause(self, queue: str) -> None:
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
         self.holds.forget(self.queues[queue])
         self.queues[queue].paused = True
         self.settlement.give_back(self.queues[queue].withdraw())
 
-    def held(self, queue: str, seconds: float) -> None:
+    def on_hold(self, queue: str, seconds: float) -> None:
         self.queues[queue].paused = True
         self.holds.reported(self.queues[queue], seconds)
 
-    def resumed(self, queue: str) -> None:
+    def on_resume(self, queue: str) -> None:
         if self.holds.forget(self.queues[queue]):
             log.info("%s is no longer held", queue)
         else:
             log.warning("%s is resumed", queue)
         self.queues[queue].paused = False
 
-    def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
+    def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         self.settlement.give_back(self.queues[queue].withdraw(lambda event: which(event.delivery)))
 
-    def asked(self, question: Question) -> Answer:
+    def on_question(self, question: Question) -> Answer:
         if isinstance(question, StatusQuestion):
             return self._look(question.queue, question.event)
         if isinstance(question, Cancel):

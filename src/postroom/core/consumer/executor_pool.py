@@ -38,6 +38,7 @@ from .deliveries import Deliveries
 from .dispatcher import Dispatcher
 from .executor_process import ExecutorProcess
 from .executors import Executors, Template
+from .handler_starts import HandlerStarts
 from .in_flight import InFlightEvent, InFlightState
 from .log import name as event_name
 from .quarantine import Quarantine
@@ -47,7 +48,6 @@ from .sizing.declared import DeclaredSize
 from .sizing.size import PoolSize
 from .time_limits import TimeLimits
 from .timers import Timers
-from .worker_starts import WorkerStarts
 from .workload import Busy
 
 log = logging.getLogger("postroom")
@@ -71,7 +71,7 @@ class ExecutorPool:
         deliveries: Deliveries,
     ) -> None:
         self.declarations = declarations
-        self.starts = WorkerStarts(self, deliveries.queues)
+        self.starts = HandlerStarts(self, deliveries.queues)
         self.serving = False
         self.stopping = False
         self._size = size
@@ -107,7 +107,7 @@ class ExecutorPool:
 
     @property
     def _able(self) -> bool:
-        return any(executor.able for executor in self._members)
+        return any(executor.accepts_events for executor in self._members)
 
     @property
     def processes(self) -> int:
@@ -132,7 +132,7 @@ class ExecutorPool:
 
     def _can_run(self, queue: QueueState) -> bool:
         """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
-        able = (executor for executor in self._members if executor.able)
+        able = (executor for executor in self._members if executor.accepts_events)
         return any(
             executor not in self._retiring or executor.workload.allowance(queue.declaration) > 0 for executor in able
         )
@@ -151,7 +151,7 @@ class ExecutorPool:
         while self._missing:
             self._members.append(self.start_one())
 
-    def start_one(self, alone: bool = False) -> ExecutorProcess:
+    def start_one(self, is_quarantine: bool = False) -> ExecutorProcess:
         """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
         # After a failed start the application is imported again, because its files may have been corrected.
         imports, queues = self._start_failed, None
@@ -159,7 +159,9 @@ class ExecutorPool:
             imports = False
         elif self._template.has_main:  # these queues must neither repeat its startup nor share its connections
             imports, queues = imports or self._template.is_unsafe, self.names
-        executor = self._executors.start(None if imports else self._template, alone=alone, queues=queues)
+        executor = self._executors.start(
+            None if imports else self._template, is_quarantine=is_quarantine, queues=queues
+        )
         taken = {member.index for member in self._members if member not in self._retiring}
         executor.index = next(index for index in count() if index not in taken)
         executor.listen(self._received, self._died, self.feed)
@@ -171,7 +173,7 @@ class ExecutorPool:
             log.warning("a new executor has other broker settings than this consumer: restart the consumer")
             executor.workload.has_same_broker = False
         if executor.process is not None and not self.stopping:
-            if not executor.alone and self._executors.make_main(executor, declared, self._template):
+            if not executor.is_quarantine and self._executors.make_main(executor, declared, self._template):
                 log.warning("the main process had ended, so the application was imported and started again")
                 self._members.remove(executor)
                 self.start()
@@ -189,14 +191,14 @@ class ExecutorPool:
         """Returns the retiring executor that must exit first, because it may hold a port or a device that belongs to
         their index. One that runs several events at a time is not awaited, since a long one would stall the rest."""
         is_serial = self._size.threads == 1 and not any(queue.kind.is_async for queue in self.declarations)
-        if executor.alone or not is_serial or not self._is_process_pool:
+        if executor.is_quarantine or not is_serial or not self._is_process_pool:
             return None
         return next((each for each in self._retiring if each.index == executor.index), None)
 
     def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
         is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).each == 1
-        if is_single or (executor.alone and self._size.threads):
+        if is_single or (executor.is_quarantine and self._size.threads):
             executor.serve(self.declarations, 1)
         else:
             executor.serve(self.declarations, self._size.threads, self._size.is_adaptive)
@@ -263,7 +265,7 @@ class ExecutorPool:
                 events = self._deliveries.holds.without_recalled(
                     self._deliveries.queues, executor.workload.take(places)
                 )
-                for queue in self._settlement.given_back(events, executor.alone):
+                for queue in self._settlement.given_back(events, executor.is_quarantine):
                     self._deliveries.share(queue)
                     queue.feed()
             case Stacks(stacks):
@@ -290,7 +292,7 @@ class ExecutorPool:
             case Ready(pools):
                 if not self.starts.first.done():
                     self._size.compare_with(pools, self.declarations)
-                if not executor.alone and not self.stopping:
+                if not executor.is_quarantine and not self.stopping:
                     self._size.became_ready(executor, pools)
                 self._became_ready(executor)
             case Unable(reasons) if not self.stopping:
@@ -327,7 +329,7 @@ class ExecutorPool:
         self._failures, self._start_failed = 0, False
         self._log.executor_started(self.names)
         self._executors.forward_unlogged()
-        if executor.alone:
+        if executor.is_quarantine:
             return
         self._retiring = dict.fromkeys(self._retiring, True)
         self._end_replaced()
@@ -418,7 +420,11 @@ class ExecutorPool:
             workload.excused.update(
                 event for slot in workload.running() for event in slot if workload.is_async(event)
             )
-        if not executor.able or not self.serving or sum(queue.kind.is_async for queue in self.declarations) <= 1:
+        if (
+            not executor.accepts_events
+            or not self.serving
+            or sum(queue.kind.is_async for queue in self.declarations) <= 1
+        ):
             return
         log.warning(
             "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
@@ -496,13 +502,15 @@ class ExecutorPool:
                 if self._shares_loop(executor) and (running := self._loops[executor].check(executor)):
                     self._leave_blocked_loop(executor, running)
                 self._limits.enforce(executor)
-                if executor.stopping and not (executor.killed or executor.alone or executor in self._retiring):
+                if executor.stopping and not (
+                    executor.killed or executor.is_quarantine or executor in self._retiring
+                ):
                     self._retire(executor)  # the pool's other events need not wait for its end
 
     def _shares_loop(self, executor: ExecutorProcess) -> bool:
         """Returns whether this executor has async queues that Postroom has put together. A pool whose size the
         command has given is never split."""
-        shared = executor.shared and not executor.alone and self._size.splits_blocked_loops
+        shared = executor.shared and not executor.is_quarantine and self._size.splits_blocked_loops
         return shared and any(executor.workload.queues[name].kind.is_async for name in executor.workload.slots)
 
     def _resize(self, lag: float) -> None:
@@ -512,7 +520,9 @@ class ExecutorPool:
             self._deliveries.adapt(queue)
         if self._size.processes > processes:
             self.start()
-        serving = [executor for executor in self._members if executor.able and executor not in self._retiring]
+        serving = [
+            executor for executor in self._members if executor.accepts_events and executor not in self._retiring
+        ]
         idle = [executor for executor in reversed(serving) if not executor.workload.events]
         for executor in idle[: max(0, len(serving) - self._size.processes)]:
             self._retiring[executor] = True  # it needs no successor
@@ -528,7 +538,7 @@ class ExecutorPool:
             self._end_replaced()
             return
         spent = executor.workload.is_spent(queue.declaration)
-        if executor.alone:
+        if executor.is_quarantine:
             if spent and not executor.workload.events:
                 executor.end()
         elif spent or (executor.workload.memory and executor.workload.is_over_any_memory()):
@@ -547,14 +557,14 @@ class ExecutorPool:
 
     def _died(self, executor: ExecutorProcess, status: int) -> None:
         how = OVERDUE if executor.workload.overdue else how_it_ended(status)
-        idle = executor.able and not executor.workload.done and not executor.workload.running()
+        idle = executor.accepts_events and not executor.workload.done and not executor.workload.running()
         had = dict.fromkeys(
             self._deliveries.queues[event.delivery.queue] for event in executor.workload.events.values()
         )
         self._size.died(executor)
         for event in executor.workload.take_finished():
             self._settlement.consumed([event], None)
-        if not executor.alone:
+        if not executor.is_quarantine:
             self._members.remove(executor)
             self._loops.pop(executor, None)
             self._retiring.pop(executor, None)
@@ -576,16 +586,16 @@ class ExecutorPool:
                 self.starts.died(executor, f"its executor {how} while it started")
             self._failures += 1
             self._start_failed = True
-            if not executor.alone:  # an ordinary executor may still be starting
+            if not executor.is_quarantine:  # an ordinary executor may still be starting
                 for queue in self.served:
                     if not self._can_run(queue):
                         self._deliveries.unsubscribe(queue)
         elif not executor.stopping or (not executor.killed and (executor.status or executor.workload.running())):
-            self._log.executor_died(self.names, how, executor.alone)
+            self._log.executor_died(self.names, how, executor.is_quarantine)
             # If it died idle, no event caused that, and the next executor may die too. So back off.
             self._failures += idle
         delay = restart_delay(self._failures, random.random()) if self._failures else 0.0
-        if executor.alone:
+        if executor.is_quarantine:
             self._quarantine.reopen(delay)
         elif self._missing:
             self._timers.at(f"start {len(self._members)}", delay, self.start)

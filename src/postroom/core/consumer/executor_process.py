@@ -33,7 +33,7 @@ from postroom.core.executor.protocol import (
 )
 
 from .executor_socket import ExecutorSocket
-from .stacks import WorkerStacks
+from .stacks import HandlerStacks
 from .workload import Busy, Workload
 
 Callback = Callable[["ExecutorProcess", Any], None]
@@ -50,7 +50,7 @@ class ExecutorProcess:
         grace: float,
         loop: asyncio.AbstractEventLoop,
         serves: bool = True,
-        alone: bool = False,
+        is_quarantine: bool = False,
         forget: Callable[["ExecutorProcess"], None] = lambda _: None,
     ) -> None:
         self._socket = ExecutorSocket(loop, self.read)
@@ -59,8 +59,8 @@ class ExecutorProcess:
         self._loop = loop
         self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
         self.workload = Workload(self._limit_exit)
-        self.stacks = WorkerStacks(self.workload, self.send, self.signal)
-        self.alone = alone
+        self.stacks = HandlerStacks(self.workload, self.send, self.signal)
+        self.is_quarantine = is_quarantine
         self.shared = False  # its workers share several threads, so none can count on the main thread
         self.serves = serves
         self.index = 0  # its number in its pool
@@ -99,13 +99,13 @@ class ExecutorProcess:
         return self._socket.inherited.fileno(), self.workload.scoreboard.fd
 
     @property
-    def able(self) -> bool:
+    def accepts_events(self) -> bool:
         """Whether the executor accepts events."""
         return self.ready and not self.stopping
 
     def may_lack_main_thread(self, failed: Failed) -> bool:
         """Returns whether a worker may have failed in this executor because it did not run on the main thread."""
-        if not self.shared or self.alone or failed.kind != FailureKind.FAILED:
+        if not self.shared or self.is_quarantine or failed.kind != FailureKind.FAILED:
             return False
         if failed.queue in self.workload.exclusive:
             return False
@@ -117,13 +117,13 @@ class ExecutorProcess:
         self.workload.serve(queues)
         self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
         names = [queue.name for queue in queues]
-        self.send(Serve(names, threads, self.index, self.shared and not self.alone, is_adaptive))
+        self.send(Serve(names, threads, self.index, self.shared and not self.is_quarantine, is_adaptive))
 
     def interrupt(self, busy: Busy) -> None:
         """Raises EventCancelled in the slot's worker if its event was cancelled, or is overdue and had its start
         recorded. Raises TimeLimitReached otherwise."""
         event = busy.event
-        is_cancelled = event.cancelled is not None or (event.noted and event in self.workload.overdue)
+        is_cancelled = event.cancelled is not None or (event.is_start_recorded and event in self.workload.overdue)
         self._interrupt([busy], CANCELLED if is_cancelled or busy.limit is None else busy.limit)
         if busy.past_limit >= 0:
             self.stacks.note_interruption(event)

@@ -107,12 +107,12 @@ class Executors:
         self,
         template: Template | None = None,
         serves: bool = True,
-        alone: bool = False,
+        is_quarantine: bool = False,
         queues: list[str] | None = None,
     ) -> ExecutorProcess:
         """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
         for ``queues`` if they are given. For ``serves`` and ``alone``, see ``ExecutorProcess``."""
-        executor = self._add(serves, alone)
+        executor = self._add(serves, is_quarantine)
         parent = None if template is None else template.process
         if parent is None or not self._fork(executor, parent, is_template=False):
             executor.spawn(self._start if queues is None else structs.replace(self._start, queues=queues))
@@ -149,12 +149,12 @@ class Executors:
                 log.info("each executor imports the application itself, because %s", obstacle)
             template.is_impossible = True
             return
-        template.process = self._add(serves=False, alone=False)
+        template.process = self._add(serves=False, is_quarantine=False)
         if not self._fork(template.process, executor, is_template=True):
             template.process.ended(1)
 
-    def _add(self, serves: bool, alone: bool) -> ExecutorProcess:
-        executor = ExecutorProcess(self.grace, self._loop, serves, alone, self._processes.remove)
+    def _add(self, serves: bool, is_quarantine: bool) -> ExecutorProcess:
+        executor = ExecutorProcess(self.grace, self._loop, serves, is_quarantine, self._processes.remove)
         self._processes.append(executor)
         return executor
 
@@ -209,7 +209,7 @@ class Executors:
         because it has not started, or because ``how`` allows stopping a running event."""
         for executor in self.all:
             if executor.workload.hold_back(event):
-                if not executor.alone:
+                if not executor.is_quarantine:
                     executor.send(Recall(event.delivery.queue))
                 return True
         return how is not Cancelling.UNSTARTED
@@ -218,7 +218,7 @@ class Executors:
         """Recalls the queue's unstarted events that ``which`` selects, except suspects, and returns them."""
         recalled = []
         for executor in self.all:
-            if not executor.alone and (events := executor.workload.hold_back_all(queue, which)):
+            if not executor.is_quarantine and (events := executor.workload.hold_back_all(queue, which)):
                 executor.send(Recall(queue))
                 recalled += events
         return recalled
@@ -262,13 +262,13 @@ class Executors:
 
     async def drain_outboxes(self, queues: list[str]) -> str:
         """Has an executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
-        executor = next((each for each in self.all if each.able), None)
+        executor = next((each for each in self.all if each.accepts_events), None)
         return "no executor is ready" if executor is None else await executor.drain_outboxes(queues)
 
     def _request_housekeeping(self, request: CleanUp | ForwardLeftovers) -> None:
         """Sends the request to the oldest executor that can serve it, which is the same one as long as that lives."""
         for executor in self.all:
-            if executor.able and not executor.alone and executor.workload.has_same_broker:
+            if executor.accepts_events and not executor.is_quarantine and executor.workload.has_same_broker:
                 executor.send(request)
                 return
 

@@ -94,7 +94,7 @@ class Holds:
         others = []
         for event in events:
             queue = queues[event.delivery.queue]
-            if event not in self._recalled or not event.held or event.cancelled is not None:
+            if event not in self._recalled or not event.is_delivery_valid or event.cancelled is not None:
                 others.append(event)
             elif not self.postpones(queue, event):
                 self._settlement.give_back([event, *queue.gate.withdraw_followers(event)])

@@ -64,13 +64,13 @@ class InFlightEvent(Struct, eq=False, gc=False):
 
     delivery: Delivery
     state: InFlightState = InFlightState.WAITING
-    held: bool = True  # ``delivery`` is still valid
+    is_delivery_valid: bool = True  # ``delivery`` is still valid
     verdict: Verdict | None = None
     cancelled: Cancelled | None = None  # set if it was cancelled while an executor held it
     unique: UniqueKey | None = None  # its key in a queue with ``unique_by``
     progress: Progress | None = None
-    noted: bool = False  # the broker may have recorded its start
-    void: bool = False  # its run began before the database was rewound, so the outcome does not count
+    is_start_recorded: bool = False  # the broker may have recorded its start
+    is_outcome_stale: bool = False  # its run began before the database was rewound, so the outcome does not count
     cut_off_after: float | None = None  # its run time when a shutdown interrupted it
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
 
@@ -101,11 +101,15 @@ class InFlight:
         acknowledgement was lost, or else a new one."""
         if (delivery.returns or self.rewound) and self._taken_back:
             known = self._taken_back.get(mark_of(delivery))
-            if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
+            if known is not None and (
+                delivery.returns or known.is_outcome_stale
+            ):  # a rewound database has counted no return
                 del self._taken_back[mark_of(delivery)]
-                if not known.void:  # the broker may not have stored the latest changes, such as a counted crash
+                if (
+                    not known.is_outcome_stale
+                ):  # the broker may not have stored the latest changes, such as a counted crash
                     delivery.message.headers = delivery.message.headers | known.delivery.message.headers
-                known.delivery, known.held, known.stop_at = delivery, True, math.inf
+                known.delivery, known.is_delivery_valid, known.stop_at = delivery, True, math.inf
                 self._events[known] = None
                 return known
         if delivery.returns and self._in_doubt and (mark := mark_of(delivery)) in self._in_doubt:
@@ -138,8 +142,10 @@ class InFlight:
         if len(self._in_doubt) > MAX_REMEMBERED:
             self._in_doubt.clear()
         self._in_doubt.update(self._acknowledged)
-        for event in [each for each in self._events if each.held and queue in (None, each.delivery.queue)]:
-            event.held = False
+        for event in [
+            each for each in self._events if each.is_delivery_valid and queue in (None, each.delivery.queue)
+        ]:
+            event.is_delivery_valid = False
             self.returned(event.delivery)
             if event.state is InFlightState.WAITING:
                 self.release(event)
@@ -150,7 +156,7 @@ class InFlight:
         """Forgets an event that has no outcome and no valid delivery. If its start may have been recorded, it counts
         as ``detached`` with the verdict to deliver it again."""
         self.forget(event)
-        if event.noted:
+        if event.is_start_recorded:
             self._released[mark_of(event.delivery)] = event.delivery.returns, event.delivery.message.headers
             if len(self._released) > MAX_REMEMBERED:
                 self._released.popitem(last=False)
@@ -171,7 +177,7 @@ class InFlight:
         self._in_doubt.clear()
         self.rewound = True
         for event in (*self._events, *self._taken_back.values()):
-            event.void = True
+            event.is_outcome_stale = True
         running = {key: event for key, event in self._taken_back.items() if event.state is InFlightState.RUNNING}
         self._taken_back = OrderedDict(running)
 
@@ -179,7 +185,7 @@ class InFlight:
         """Keeps the event's record until the broker redelivers the event. A settled event whose outcome is void is
         forgotten instead."""
         if event.state is InFlightState.SETTLED:
-            if event.void:
+            if event.is_outcome_stale:
                 self.forget(event)
                 return
             self._events.pop(event, None)
@@ -190,7 +196,7 @@ class InFlight:
     def forget(self, event: InFlightEvent) -> None:
         """Deletes the event's record. If the broker redelivers the event, it counts as new."""
         self._events.pop(event, None)
-        if not event.held:
+        if not event.is_delivery_valid:
             self._taken_back.pop(mark_of(event.delivery), None)
 
     def returned(self, delivery: Delivery) -> None:

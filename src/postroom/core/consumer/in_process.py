@@ -22,8 +22,8 @@ from postroom.core.executor.executor import announce_and_log, around_serving, lo
 from postroom.core.executor.housekeeping import Housekeeping
 from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, Start
 from postroom.core.relay.until_empty import drain_outboxes
+from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import new_broker
-from postroom.core.runtime.worker_loop import current_loop
 
 from .choice import Choice, chosen
 from .health import Health
@@ -31,7 +31,7 @@ from .housekeeping_timer import HousekeepingTimer
 from .inline import InlineConsumer
 from .log import Log
 from .metrics import MetricsWriter
-from .schedule_publisher import Schedules
+from .schedule_publisher import SchedulePublishers
 from .until_empty import UntilEmpty, in_time
 
 T = TypeVar("T")
@@ -58,11 +58,11 @@ def run(
     serving = chosen(declared, queues)
     broker, log, loop = new_broker(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
-    current_loop.set(workers_loop := CallersLoop())
+    current_loop.set(handlers_loop := CallersLoop())
 
     def wait(coroutine: Coroutine[Any, Any, T]) -> T:
         # The tasks that a lifespan has started run meanwhile.
-        return workers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
+        return handlers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
     log.keep_history(broker, declared, serving)
     consumer = InlineConsumer(broker, loop, wait, log)
@@ -77,7 +77,7 @@ def run(
         wait(serve(health, {"/healthz": Health().page}))
     wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
     housekeeping = _start_housekeeping(loop)
-    schedules = Schedules(broker, consumer.deliveries.missed_ticks.is_blocked)
+    schedules = SchedulePublishers(broker, consumer.deliveries.missed_ticks.is_blocked)
     metrics = MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
     writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
@@ -99,7 +99,7 @@ def run(
     wait(schedules.stop())
     wait(metrics.finish())
     wait(log.finish())
-    workers_loop.close()
+    handlers_loop.close()
     return 1 if problem else 0
 
 

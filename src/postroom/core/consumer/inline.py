@@ -17,7 +17,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.core.executor import burial
-from postroom.core.executor.async_worker import consume_here
+from postroom.core.executor.async_handlers import consume_here
 from postroom.core.executor.consume import consume_batch, consume_one
 from postroom.core.executor.lifespans import Lifespans
 from postroom.core.executor.protocol import (
@@ -51,7 +51,7 @@ FINISH_TIMEOUT = 2.0  # seconds to settle the remaining events at shutdown
 InlineOutcome = tuple[list[InFlightEvent], Done | Failed, BaseException | None]
 """The events of one run, their outcome, and the exception that the worker raised, if any."""
 
-Job = Callable[[], None]
+Callback = Callable[[], None]
 
 
 class InlineConsumer:
@@ -78,7 +78,7 @@ class InlineConsumer:
         self._messages: list[Done | Failed | Logged | UsedDatabase] = []  # what an executor would send
         self._errors: dict[int, BaseException] = {}  # what workers have raised, by the place of the event
         self.outcomes: list[InlineOutcome] = []
-        self._calls: deque[Job] = deque()  # pending calls of on_buried hooks
+        self._calls: deque[Callback] = deque()  # pending calls of on_buried hooks
         self._changed = asyncio.Event()
         self._stopping = False
         self._finishing: asyncio.Task[None] | None = None
@@ -118,7 +118,7 @@ class InlineConsumer:
             queue.attach(self._changed.set)
             self.deliveries.subscribe(queue, 1)
 
-    async def _next(self) -> Job | None:
+    async def _next(self) -> Callback | None:
         """Settles finished events, then waits for and returns the next function to call on the workers' thread: a
         burial hook, or the run of an event or batch. Returns None once the shutdown is complete."""
         outcomes, self.outcomes = self.outcomes, []
@@ -131,7 +131,7 @@ class InlineConsumer:
                     if events := self.take(queue):
                         for event in events:
                             event.state = InFlightState.RUNNING
-                            event.void = False
+                            event.is_outcome_stale = False
                         if not await queue.recovery.record_starts(events):
                             self.settlement.wait_again(events)
                             self._loop.call_soon(self._changed.set)

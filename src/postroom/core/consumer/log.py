@@ -24,7 +24,7 @@ from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import Declared, LogFailure, Logged, QueueDeclaration
-from postroom.core.history.recorder import Kept, Recorder
+from postroom.core.history.recorder import Recorder, RecordOptions
 from postroom.core.history.store import HistoryStore
 
 from .metrics import Metrics
@@ -63,7 +63,7 @@ class Log:
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
         """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
         reload, updates the queues' options and the release."""
-        kept = {queue.name: Kept(queue.search_by, queue.keep_details, queue.role) for queue in queues}
+        kept = {queue.name: RecordOptions(queue.search_by, queue.keep_details, queue.role) for queue in queues}
         self._roles |= {queue.name: queue.role for queue in queues}
         self.metrics.release = declared.release
         if self._history is not None:

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.policy.failures import MAX_ERRORS, EndedFlows, Failures, to_store
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
@@ -151,7 +151,7 @@ class MetricsWriter:
     """Appends the metrics to the stream. While the broker is unavailable, one record is kept for a retry, and
     counting continues into the next. ``reports`` returns the state of at least the queues that have work."""
 
-    def __init__(self, broker: Broker, metrics: Metrics, reports: Callable[[], list[WorkerReport]] = list) -> None:
+    def __init__(self, broker: Broker, metrics: Metrics, reports: Callable[[], list[ConsumerReport]] = list) -> None:
         self._reports = reports
         self._measured = 0.0  # when the backlog was last measured, in minutes since the epoch
         self._broker = broker

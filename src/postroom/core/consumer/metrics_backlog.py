@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
@@ -22,7 +22,7 @@ FEW_QUEUES: Final = 50
 
 
 async def measure_backlog(
-    broker: Broker, reports: Sequence[WorkerReport], active: Collection[str]
+    broker: Broker, reports: Sequence[ConsumerReport], active: Collection[str]
 ) -> dict[str, Backlog]:
     """Returns the backlog of the queues that have work, without those that the broker fails to count. ``active`` are
     the queues that have had attempts since the last record. An idle consumer does not query the broker."""
@@ -41,5 +41,5 @@ async def measure_backlog(
     }
 
 
-def _is_empty(report: WorkerReport) -> bool:
+def _is_empty(report: ConsumerReport) -> bool:
     return (report.up if report.emptied is None else report.emptied) < EMPTY_FOR

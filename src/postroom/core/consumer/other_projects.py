@@ -5,7 +5,7 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
-from postroom.base.policy.report import WorkerReport, stranger
+from postroom.base.policy.report import ConsumerReport, stranger
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
@@ -25,7 +25,7 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
         reports = await asyncio.to_thread(broker.reports, shared, ANSWER_TIMEOUT)
     except BrokerError:
         return  # a consumer may lack the privileges to ask others
-    by_queue: dict[str, list[WorkerReport]] = {}
+    by_queue: dict[str, list[ConsumerReport]] = {}
     for report in reports:
         by_queue.setdefault(report.queue, []).append(report)
     for queue, its_reports in by_queue.items():

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import Declared, QueueDeclaration
-from postroom.core.queues.assign import DEFAULT_TIMEOUT, WorkerKind
+from postroom.core.queues.assign import DEFAULT_TIMEOUT, HandlerKind
 from postroom.errors import DeclarationError, PostroomError
 
 from .blocked_loop import BLOCKS_LOOP
@@ -140,7 +140,7 @@ class Placement:
                 return OWN, queue.name
             if queue.thread_safe:
                 return SHARED, ""
-            if queue.kind is not WorkerKind.FUNCTION:  # it may have a thread or an event loop of its own
+            if queue.kind is not HandlerKind.FUNCTION:  # it may have a thread or an event loop of its own
                 return OWN, queue.name
             if self._shared_size is not None and (self._shared_size.threads > 1 or has_loop):
                 return SINGLE_THREADED, ""

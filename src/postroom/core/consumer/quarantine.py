@@ -41,7 +41,7 @@ class Pool(Protocol):
     stopping: bool
 
     def serves(self, queue: QueueState) -> bool: ...
-    def start_one(self, alone: bool) -> ExecutorProcess: ...
+    def start_one(self, is_quarantine: bool) -> ExecutorProcess: ...
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
 
 
@@ -63,7 +63,7 @@ class Quarantine:
     def died(self, executor: ExecutorProcess, how: str) -> list[QueueState]:
         """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
         requeues the rest locally. Returns the queues to feed. ``how`` completes the sentence "its executor …"."""
-        if executor.alone:
+        if executor.is_quarantine:
             self.executor = None
         running = executor.workload.running()
         seconds = {busy.event: busy.seconds for busy in executor.workload.busy()}
@@ -101,7 +101,7 @@ class Quarantine:
             for event in executor.workload.events.values()
             if event not in treated and event.state is not InFlightState.SETTLED
         ]
-        return fed + self._settlement.wait_again(others, executor.alone)
+        return fed + self._settlement.wait_again(others, executor.is_quarantine)
 
     def arrived(self, event: InFlightEvent) -> None:
         """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
@@ -123,16 +123,20 @@ class Quarantine:
 
     def _is_free(self) -> bool:
         """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
-        if self.executor is None or not self.executor.able:
+        if self.executor is None or not self.executor.accepts_events:
             return False
         if self._deliveries.active.with_suspects():
             return False
-        return not any(executor.alone and executor.workload.events for executor in self._executors.all)
+        return not any(executor.is_quarantine and executor.workload.events for executor in self._executors.all)
 
     def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
         queue.suspects.is_expected = False
         # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
-        if event.held and event.state is InFlightState.WAITING and self._settlement.wait_again([event], alone=True):
+        if (
+            event.is_delivery_valid
+            and event.state is InFlightState.WAITING
+            and self._settlement.wait_again([event], alone=True)
+        ):
             self._unnoted = event
             queue.feed()
 
@@ -148,7 +152,7 @@ class Quarantine:
         elif queues:
             self._timers.at("limits", LIMITS_INTERVAL, self.feed)
         executor = self.executor
-        if executor is None or not executor.able or executor.workload.events or self._noting:
+        if executor is None or not executor.accepts_events or executor.workload.events or self._noting:
             return
         if queue is not None and queue.suspects.groups[0][0] is self._unnoted:
             self._noting = True
@@ -179,7 +183,7 @@ class Quarantine:
     def open(self) -> None:
         """Starts the quarantine executor, unless it exists or awaits a restart, or the pool is stopping."""
         if self.executor is None and "open" not in self._timers and not self._pool.stopping:
-            self.executor = self._pool.start_one(alone=True)
+            self.executor = self._pool.start_one(is_quarantine=True)
 
     def reopen(self, delay: float) -> None:
         """Restarts the quarantine executor after ``delay`` seconds, if suspects are waiting."""

@@ -103,7 +103,7 @@ class RateLimits:
         if not self.throttle.interval:
             return set()
         key = self._key(started)
-        behind = [event for event in waiting if self._key(event) == key and not event.noted]
+        behind = [event for event in waiting if self._key(event) == key and not event.is_start_recorded]
         surplus = set(behind[int(MAX_SAVED_UP / self.throttle.interval) :])
         for event in surplus:
             event.delivery.is_unstarted = False  # The late start has used its share of the rate.

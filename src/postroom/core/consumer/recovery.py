@@ -5,7 +5,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.core.executor.protocol import Failed, Work
 
 from .executor_process import ExecutorProcess
@@ -74,6 +74,6 @@ class Recovery(ABC):
             del self.undecided[event]
         return selected
 
-    def add_to(self, report: WorkerReport) -> WorkerReport:
+    def add_to(self, report: ConsumerReport) -> ConsumerReport:
         """Returns the queue's report with the figures of this recovery."""
         return report

@@ -330,7 +330,7 @@ class ScheduledQueue:
                 )
 
 
-class Schedules:
+class SchedulePublishers:
     """The schedules of all queues that this consumer serves."""
 
     def __init__(self, broker: Broker, is_blocked: IsBlocked) -> None:

@@ -107,30 +107,30 @@ class Settlement:
         recorded as interrupted and run again, unless that settles them."""
         if not self._in_flight.rewound:
             return events
-        void = [event for event in events if event.void]
+        void = [event for event in events if event.is_outcome_stale]
         for event in void:
-            if event.noted:
+            if event.is_start_recorded:
                 self.interrupted(event, REWOUND)
             else:
                 self.cut_short([event], f"its executor {REWOUND}")
         for queue in self.wait_again([event for event in void if event.state is not InFlightState.SETTLED]):
             asyncio.get_running_loop().call_soon(queue.feed)
-        return [event for event in events if not event.void]
+        return [event for event in events if not event.is_outcome_stale]
 
     def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
         """Acknowledges events of one queue, and lets the next events of their keys run. An event whose delivery is
         invalid is acknowledged when it is redelivered."""
         gate = self._queues[events[0].delivery.queue].gate
-        held = [event.delivery for event in events if event.held]
+        held = [event.delivery for event in events if event.is_delivery_valid]
         if held:
             self._session.ack(held)
             self._in_flight.acknowledged(held)
         self._in_flight.left(events)
         if len(held) < len(events):
             for event in events:
-                if not event.held:
+                if not event.is_delivery_valid:
                     self._keep(event, Ack())
-            events = [event for event in events if event.held]
+            events = [event for event in events if event.is_delivery_valid]
         gate.finished(events)
 
     def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
@@ -141,7 +141,7 @@ class Settlement:
         for event in events:
             if event.cancelled is not None:
                 self.cancelled(event, event.cancelled)
-            elif event.held:
+            elif event.is_delivery_valid:
                 held.setdefault(event.delivery.queue, []).append(event)
             else:
                 self._in_flight.release(event)  # the broker will redeliver it
@@ -177,7 +177,7 @@ class Settlement:
             self._log.verdict(event.delivery, verdict)
         else:
             self._log.cancelled(event.delivery, reason)
-        if (event.noted or h.CRASHES in headers) and self._is_unrecorded(event, failed):
+        if (event.is_start_recorded or h.CRASHES in headers) and self._is_unrecorded(event, failed):
             verdict = policy.unrecorded(burial, Unrecorded.CANCELLED if cancelled.bury else Unrecorded.DISCARDED)
         self._carry_out(event, verdict, of_error("EventCancelled", reason))
 
@@ -277,7 +277,7 @@ class Settlement:
         for event in events:
             if event.cut_off_after is None:
                 continue
-            if event.noted:
+            if event.is_start_recorded:
                 self.interrupted(event, BY_CONSUMER, event.cut_off_after, CUT_OFF)
             else:
                 self.cut_short([event], CUT_OFF, event.cut_off_after)
@@ -350,7 +350,7 @@ class Settlement:
         for event in events:
             queue = self._queues[event.delivery.queue]
             queue.gate.returned(event)
-            if event.noted:  # a copy has no record of a start
+            if event.is_start_recorded:  # a copy has no record of a start
                 self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
             elif queue.recovery.must_mark(event):
                 self.mark_suspect(event)
@@ -385,7 +385,7 @@ class Settlement:
         verdict = event.verdict
         if verdict is None:  # it was redelivered during ``_record_ending``
             return
-        if not event.held:
+        if not event.is_delivery_valid:
             self._keep(event, verdict)
         elif isinstance(verdict, Bury) and h.UNRECORDED in verdict.headers:
             event.verdict = None
@@ -435,7 +435,7 @@ class Settlement:
                     "%s cannot be buried either: it returns to its queue in %g s", name(delivery), GIVE_BACK_DELAY
                 )
                 await asyncio.sleep(GIVE_BACK_DELAY)
-                if event.held and event.delivery is delivery:
+                if event.is_delivery_valid and event.delivery is delivery:
                     self.give_back([event])
                 return
         if not replaced:

@@ -15,7 +15,7 @@ ANSWER_TIMEOUT: Final = 1.0
 DUMP_SECONDS: Final = 0.2  # that such an executor gets to write its stacks after the signal
 
 
-class WorkerStacks:
+class HandlerStacks:
     """The latest stacks of one executor. ``send`` sends it a message, and ``signal`` a signal."""
 
     def __init__(self, workload: Workload, send: Callable[[Down], None], signal: Callable[[int], None]) -> None:

@@ -13,11 +13,11 @@ from msgspec import structs
 from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import (
     MAX_RUNNING,
+    ConsumerReport,
     ExecutorReport,
     KeyShare,
     Occupant,
     Running,
-    WorkerReport,
     busiest,
 )
 from postroom.base.system import disks
@@ -90,7 +90,7 @@ class Status:
             await asyncio.sleep(CHECK_INTERVAL)
             self._find_empty_queues()
             for executor in self._executors.all:
-                if executor.able and any(self._runs_long(busy) for busy in executor.workload.busy()):
+                if executor.accepts_events and any(self._runs_long(busy) for busy in executor.workload.busy()):
                     executor.send(GetStacks())
 
     def _find_empty_queues(self) -> None:
@@ -121,7 +121,7 @@ class Status:
         idle consumer is healthy, even during a broker outage."""
         return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._watchdog.waiting))
 
-    def reports(self, queues: Collection[str]) -> list[WorkerReport]:
+    def reports(self, queues: Collection[str]) -> list[ConsumerReport]:
         """Returns a report for each of these queues that the consumer serves."""
         now = time.monotonic()
         running = self._running()
@@ -170,7 +170,7 @@ class Status:
         now: float,
         by_queue: Mapping[str, list[Running]],
         processes: Mapping[ExecutorProcess, ExecutorReport],
-    ) -> WorkerReport:
+    ) -> ConsumerReport:
         pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
         emptied = self._checked_at if queue.name in self._resting else queue.emptied
         tally, slots = queue.timing.tally, queue.slots
@@ -180,7 +180,7 @@ class Status:
         limited = queue.gate.limited(backlog)
         if limited is not None and limited.at_once and limited.most is None:
             slots = min(slots, limited.at_once)
-        report = WorkerReport(
+        report = ConsumerReport(
             consumer=self._name,
             queue=queue.name,
             up=now - tally.began,

@@ -148,7 +148,7 @@ class TimeLimits:
             workload.hold_back(event)
         neighbours = [slot[0] for slot in workload.running() if workload.overdue.isdisjoint(slot)]
         is_strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
-        spared = [event for event in neighbours if event.noted or not is_strict]
+        spared = [event for event in neighbours if event.is_start_recorded or not is_strict]
         if spared and executor.stacks.probe() < MAX_SILENT_CHECKS:
             for busy in newly_overdue:
                 text = "%s is over its hard limit, but executor %d is not killed before these have ended: %s"

@@ -18,7 +18,7 @@ from postroom.errors import BrokerError
 from .choice import in_short
 from .deliveries import Deliveries
 from .queue_state import QueueState
-from .schedule_publisher import Schedules
+from .schedule_publisher import SchedulePublishers
 
 log = logging.getLogger("postroom")
 
@@ -69,7 +69,7 @@ class UntilEmpty:
     the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has arrived."""
 
     def __init__(
-        self, broker: Broker, deliveries: Deliveries, schedules: Schedules, drain_outboxes: DrainOutboxes
+        self, broker: Broker, deliveries: Deliveries, schedules: SchedulePublishers, drain_outboxes: DrainOutboxes
     ) -> None:
         self._broker = broker
         self._deliveries = deliveries

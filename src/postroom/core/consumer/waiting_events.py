@@ -69,7 +69,7 @@ class WaitingEvents(deque[InFlightEvent]):
         if not self:
             self._begin()
         older = []
-        while events and self and self[0].noted:
+        while events and self and self[0].is_start_recorded:
             if self[0].delivery.message.published > events[0].delivery.message.published:
                 break
             older.append(self.popleft())

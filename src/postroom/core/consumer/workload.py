@@ -126,7 +126,11 @@ class Workload:
             while place in taken:
                 place = place % (PLACES - 1) + 1
             taken[place] = event
-            event.state, event.progress, event.void = InFlightState.RUNNING, None, False  # it may run again
+            event.state, event.progress, event.is_outcome_stale = (
+                InFlightState.RUNNING,
+                None,
+                False,
+            )  # it may run again
             message, epoch = event.delivery.message, event.delivery.epoch if self.has_same_broker else ""
             returns = event.delivery.returns
             items.append(Item(message.id, message.body, message.headers, message.published, place, epoch, returns))

@@ -5,10 +5,10 @@ import threading
 from concurrent import futures
 from typing import Any
 
-from postroom.core.runtime.worker_loop import WAKE_INTERVAL, WorkerLoop
+from postroom.core.runtime.handler_loop import WAKE_INTERVAL, HandlerLoop
 
 
-class CallersLoop(WorkerLoop):
+class CallersLoop(HandlerLoop):
     """An event loop without a thread. It runs while a thread waits for it, and so not during a synchronous worker."""
 
     def __init__(self) -> None:

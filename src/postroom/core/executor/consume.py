@@ -22,14 +22,14 @@ log = logging.getLogger("postroom")
 
 T = TypeVar("T")
 
-Job = Item | list[Item]
+ItemOrBatch = Item | list[Item]
 """An event, or a batch."""
 
 Opened = tuple[Item, Event, Any]
 """An event of a batch, with its decoded payload."""
 
 
-def items_of(job: Job) -> list[Item]:
+def items_of(job: ItemOrBatch) -> list[Item]:
     return job if isinstance(job, list) else [job]
 
 

@@ -24,17 +24,18 @@ from postroom.base.system.threads import patched_by_gevent
 from postroom.core.publish.messages import tick_headers
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
-from postroom.core.queues.worker import BatchWorker, Worker
+from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.runtime.ending import Interest
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.handler_loop import HandlerLoop, current_loop
 from postroom.core.runtime.runtime import current, override, settings
-from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.errors import DeclarationError, PostroomError
 
-from . import burial, fork, worker_log
+from . import burial, fork, handler_log
 from .database_server import database_kind
 from .freeing import share_one_heap
+from .handlers import Handlers, Started
 from .lifespans import Lifespans
 from .own_thread import OwnThread
 from .protocol import (
@@ -64,7 +65,6 @@ from .protocol import (
     sender,
 )
 from .runner import QueueRunner
-from .workers import Started, Workers
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -81,7 +81,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     _prepare_process(scoreboard_fd)
     sys.path[:] = start.path
     restore_python_path()
-    log = worker_log.log_to_stderr(start.log)
+    log = handler_log.log_to_stderr(start.log)
     try:
         current().extensions.awaits_startup = True
         load(start)
@@ -99,7 +99,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     work(channel, declared, start, log)
 
 
-def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.WorkerLog) -> None:
+def work(channel: "Channel", declared: Declared, start: Start, log: handler_log.HandlerLog) -> None:
     """Forks as often as the consumer asks, and then runs workers or hooks until it is told to stop. Each forked
     process continues here."""
     while isinstance(message := next(channel.inbox), Fork | Announce):
@@ -111,7 +111,7 @@ def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.W
                 declared.fork_obstacle = _prepare_fork(channel)
             channel.send(HooksDone(errors))
     channel.expects_fork = False
-    current_loop.set(loop := WorkerLoop())
+    current_loop.set(loop := HandlerLoop())
     with closing(loop), ExitStack() as stops:
         started, serve = _started(chain([message], channel.inbox), channel, log, stops)
         if declared.startup.main_process == "executor" and any(runner.policy.process_pool for runner, _ in started):
@@ -137,10 +137,10 @@ def _prepare_fork(channel: "Channel") -> str:
     return fork.obstacle(channel.descriptors)
 
 
-def _serve(started: list[Started], serve: Serve, channel: "Channel", log: worker_log.WorkerLog) -> None:
+def _serve(started: list[Started], serve: Serve, channel: "Channel", log: handler_log.HandlerLog) -> None:
     if serve.threads != 1:
         share_one_heap()
-    workers = Workers(started, serve, Scoreboard(channel.scoreboard_fd), channel.send)
+    workers = Handlers(started, serve, Scoreboard(channel.scoreboard_fd), channel.send)
     log.running = workers.running
     handle_signal(SOFT_LIMIT, lambda *_: workers.interrupt_main_thread())
     workers.start()
@@ -185,7 +185,7 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
     """Forks this process. Returns a new channel in the copy, and the same one in the original. If the fork fails, the
     consumer finds the copy's socket closed."""
     if any(queue.kind.is_async for queue in declared.queues):
-        from . import async_worker  # noqa: F401 - the copies share it
+        from . import async_handlers  # noqa: F401 - the copies share it
     handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     try:
         is_copy = len(channel.received) == 2 and fork.fork(request.template, start.foreground)
@@ -338,7 +338,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
 
 
 def _started(
-    inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog, stops: ExitStack
+    inbox: Iterator[Any], channel: Channel, log: handler_log.HandlerLog, stops: ExitStack
 ) -> tuple[list[Started], Serve | None]:
     """Starts the lifespans, and the workers of the queues that the consumer names. Returns the workers and the
     message that names them, or neither if they cannot start or the executor is stopped first. Pushes their cleanup

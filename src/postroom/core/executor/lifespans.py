@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from postroom.base import exception_text
 from postroom.base.text.printable import safe_record
+from postroom.core.runtime.handler_loop import OnLoop
 from postroom.core.runtime.runtime import current
-from postroom.core.runtime.worker_loop import OnLoop
 
 from .runner import around_start
 

@@ -32,7 +32,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
-from postroom.core.queues.assign import Options, WorkerKind
+from postroom.core.queues.assign import HandlerKind, Options
 from postroom.core.runtime.extension import QueuePolicy
 
 # Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.
@@ -84,7 +84,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     their own. ``is_job`` is true for a job, a flow or a task of Django, which may run beside itself."""
 
     name: str
-    kind: WorkerKind
+    kind: HandlerKind
     max_attempts: int
     backoff: float
     max_crashes: int

@@ -23,14 +23,14 @@ from postroom.base.wire.codec import BadBody
 from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import encoded
-from postroom.core.queues.assign import Assignment, WorkerKind
+from postroom.core.queues.assign import Assignment, HandlerKind
 from postroom.core.queues.class_attributes import name_instance
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import broker, current
-from postroom.core.runtime.worker_loop import current_loop
 from postroom.errors import StepFailed, Unsupported
 
 from .failure import Expired, Undecodable, failure
@@ -80,7 +80,7 @@ class QueueRunner:
             consume = self._worker.consume_batch if self.kind.is_batch else self._worker.consume
             self._set_up(self._worker.start)
         if to_sync is not None and self.kind.is_async:
-            consume, self.kind = to_sync(consume), WorkerKind.BATCH if self.kind.is_batch else WorkerKind.FUNCTION
+            consume, self.kind = to_sync(consume), HandlerKind.BATCH if self.kind.is_batch else HandlerKind.FUNCTION
         self._extensions, self._wanted = current().extensions, assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
         self._inner = (_in_this_process_async if self.kind.is_async else _in_this_process)(consume)

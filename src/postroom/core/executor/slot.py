@@ -99,7 +99,7 @@ class Slot:
 
     def _raise_if_misled(self) -> None:
         """Raises the interruption's exception if the worker has missed it, after one of its calls was cut short."""
-        if self._waker is not None and self._waker.has_misled_worker and self._fired is not None:
+        if self._waker is not None and self._waker.has_misled_handler and self._fired is not None:
             raise_in_thread(self._thread, None)
             self._waker.on_raise()
             raise self._fired

@@ -7,27 +7,27 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from .consume import Job, consume_batch, consume_one, items_of
+from .consume import ItemOrBatch, consume_batch, consume_one, items_of
 from .failure import Recalled
+from .handler_log import Running
 from .own_thread import OwnThread
 from .protocol import Scoreboard, Work
 from .report import OutcomeReport
 from .slot import Slot
-from .worker_log import Running
 
 KEPT_THREADS: Final = 64
 """Without a limit on threads, a queue takes over another's idle thread only once the executor has this many. With a
 limit it always takes the one that has run last."""
 
 
-class WorkerThread:
+class HandlerThread:
     """A thread and its slot. ``queue`` and ``job`` are what it has begun last."""
 
     def __init__(self, thread: OwnThread, scoreboard: Scoreboard) -> None:
         self.thread = thread
         self.slot = Slot(scoreboard)
         self.queue = ""
-        self.job: Job | None = None
+        self.job: ItemOrBatch | None = None
         thread.begin(self.slot.claim)
 
 
@@ -38,21 +38,21 @@ class ThreadPool:
     def __init__(self, scoreboard: Scoreboard, limit: int | None, main: OwnThread | None) -> None:
         self.lock = threading.Lock()
         """Guards the pool and the counters of its queues."""
-        self.threads: list[WorkerThread] = []
+        self.threads: list[HandlerThread] = []
         self._scoreboard = scoreboard
         self._limit = limit
         self._started = 0
-        self._idle: dict[WorkerThread, QueueThreads | None] = {}  # with their last queue, the longest idle first
+        self._idle: dict[HandlerThread, QueueThreads | None] = {}  # with their last queue, the longest idle first
         self._pending: deque[QueueThreads] = deque()  # queues that wait for a thread
         self.main = None if main is None else self.add(main)
         self._main_is_idle = True
         self._pending_for_main: deque[QueueThreads] = deque()
 
-    def add(self, thread: OwnThread) -> WorkerThread:
-        self.threads.append(WorkerThread(thread, self._scoreboard))
+    def add(self, thread: OwnThread) -> HandlerThread:
+        self.threads.append(HandlerThread(thread, self._scoreboard))
         return self.threads[-1]
 
-    def acquire(self, queue: "QueueThreads", on_main_thread: bool) -> WorkerThread | None:
+    def acquire(self, queue: "QueueThreads", on_main_thread: bool) -> HandlerThread | None:
         """Returns an idle or new thread for the queue. If all are busy, returns None, and ``release`` hands the queue
         one later. It prefers a thread that last ran this queue, because its worker may have created objects that are
         bound to it."""
@@ -70,14 +70,14 @@ class ThreadPool:
             self._started += 1
         return thread
 
-    def _acquire_main(self, queue: "QueueThreads") -> WorkerThread | None:
+    def _acquire_main(self, queue: "QueueThreads") -> HandlerThread | None:
         if self._main_is_idle:
             self._main_is_idle = False
             return self.main
         self._pending_for_main.append(queue)
         return None
 
-    def release(self, thread: WorkerThread, queue: "QueueThreads") -> None:
+    def release(self, thread: HandlerThread, queue: "QueueThreads") -> None:
         if thread is self.main:
             self._main_is_idle = not self._pending_for_main
             if self._pending_for_main:
@@ -104,7 +104,7 @@ class QueueThreads:
         self._clean_up = clean_up
         self._report = report
         self._pool = pool
-        self._jobs: deque[Job] = deque()
+        self._jobs: deque[ItemOrBatch] = deque()
         self._active = 0  # the threads that consume, or have been requested
         self._own = None if own is None else pool.add(own)
         self._own_is_idle = own is not None
@@ -128,10 +128,10 @@ class QueueThreads:
                 if thread is not None:
                     self.begin(thread)
 
-    def begin(self, thread: WorkerThread) -> None:
+    def begin(self, thread: HandlerThread) -> None:
         thread.thread.begin(partial(self._consume, thread))
 
-    def _consume(self, thread: WorkerThread) -> None:
+    def _consume(self, thread: HandlerThread) -> None:
         jobs, report, slot = self._jobs, self._report, thread.slot
         thread.queue = report.runner.name
         while True:
@@ -153,7 +153,7 @@ class QueueThreads:
                 consume_one(report, job, slot, not jobs)
             self._clean_up()
 
-    def _leave(self, thread: WorkerThread, job: Job | None) -> bool:
+    def _leave(self, thread: HandlerThread, job: ItemOrBatch | None) -> bool:
         """Releases the thread and puts ``job`` back, if the queue has more threads than slots or no job is left.
         Returns whether it did."""
         with self._pool.lock:

@@ -76,7 +76,7 @@ class Waker:
             threads.start(self._watch, "postroom-waker")
 
     @property
-    def has_misled_worker(self) -> bool:
+    def has_misled_handler(self) -> bool:
         """Whether the worker has gone on after a call that was made to return. Python drops an exception that
         arrives in a finalizer, such as that of a temporary socket."""
         return self._has_cut_call

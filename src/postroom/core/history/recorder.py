@@ -44,7 +44,7 @@ MAX_PAYLOAD_BYTES: Final = 64_000  # a longer payload is cut
 MAX_LOGGING: Final = 2000  # running events whose log lines are kept
 
 
-class Kept(Struct, frozen=True):
+class RecordOptions(Struct, frozen=True):
     """A queue's ``search_by``, its ``keep_details`` and its role, if that is known."""
 
     search_by: tuple[str, ...] = ()
@@ -52,7 +52,7 @@ class Kept(Struct, frozen=True):
     role: QueueRole | None = None
 
 
-_NOTHING: Final = Kept()
+_NOTHING: Final = RecordOptions()
 
 
 class Recorder:
@@ -64,7 +64,7 @@ class Recorder:
     ``close`` writes."""
 
     def __init__(
-        self, store: HistoryStore, queues: Mapping[str, Kept], release: str, has_thread: bool = True
+        self, store: HistoryStore, queues: Mapping[str, RecordOptions], release: str, has_thread: bool = True
     ) -> None:
         self.queues = queues
         self.release = release

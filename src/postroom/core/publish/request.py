@@ -92,7 +92,7 @@ async def aqueue_json_request(
     import asyncio
     from concurrent.futures import Future
 
-    from postroom.core.runtime.worker_loop import awaited_here
+    from postroom.core.runtime.handler_loop import awaited_here
 
     timeout = in_seconds(timeout)
     declared, message = _request(queue, payload, timeout, urgent, headers)

@@ -23,20 +23,20 @@ from postroom.errors import DeclarationError
 
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
+from .handler_classes import BatchWorker, Worker
 from .key_sources import key_sources
 from .queue import Queue, Route
-from .worker import BatchWorker, Worker
 
 W = TypeVar("W", bound=Callable[..., Any])
 
 DEFAULT_TIMEOUT = 300.0
 
 
-class WorkerKind(StrEnum):
+class HandlerKind(StrEnum):
     """What a queue is assigned to: a ``Worker``, a ``BatchWorker``, a plain function, an async function or
     ``Worker``, or an async ``BatchWorker``."""
 
-    WORKER = "worker"
+    CLASS = "worker"
     BATCH = "batch"
     FUNCTION = "function"
     ASYNC = "async"
@@ -51,8 +51,8 @@ class WorkerKind(StrEnum):
         return self in _BATCH_KINDS
 
 
-_ASYNC_KINDS = frozenset((WorkerKind.ASYNC, WorkerKind.ASYNC_BATCH))
-_BATCH_KINDS = frozenset((WorkerKind.BATCH, WorkerKind.ASYNC_BATCH))
+_ASYNC_KINDS = frozenset((HandlerKind.ASYNC, HandlerKind.ASYNC_BATCH))
+_BATCH_KINDS = frozenset((HandlerKind.BATCH, HandlerKind.ASYNC_BATCH))
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -103,7 +103,7 @@ class Assignment(Struct, frozen=True):
 
     route: Route[Any]
     target: Any
-    kind: WorkerKind
+    kind: HandlerKind
     options: Options
     retry_rules: Mapping[type[Exception], RetryRule]
     place: SourceLine
@@ -292,7 +292,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         return Assignment(route, target, kind, options, rules, here(), schedule, extensions, companions)
 
 
-class AssignWorker(AssignQueue, frozen=True):
+class AssignHandler(AssignQueue, frozen=True):
     __doc__ = AssignQueue.__doc__
 
     enabled: bool = True
@@ -318,7 +318,8 @@ class AssignWorker(AssignQueue, frozen=True):
 
 
 def _with_class_attributes(declare: W) -> W:
-    """Wraps ``AssignWorker``, so that a worker class's attributes supply the options that the caller has left out."""
+    """Wraps ``AssignHandler``, so that a worker class's attributes supply the options that the caller has left
+    out."""
 
     @wraps(declare, updated=())
     def declaring(*given: Any, **options: Any) -> Callable[[Any], Any]:
@@ -333,7 +334,7 @@ def _with_class_attributes(declare: W) -> W:
     return cast(W, declaring)
 
 
-assign_queue = declares("assign_queue")(_with_class_attributes(AssignWorker))
+assign_queue = declares("assign_queue")(_with_class_attributes(AssignHandler))
 
 
 def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
@@ -365,21 +366,21 @@ def register(assignment: Assignment) -> None:
     assigned[name] = assignment
 
 
-def _kind(target: Any) -> WorkerKind:
+def _kind(target: Any) -> HandlerKind:
     if inspect.isclass(target) and issubclass(target, Worker | BatchWorker):
         return _kind_of_class(target)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise DeclarationError(f"{target.__qualname__} is a generator: called, it would run nothing; drop its yield")
     if inspect.iscoroutinefunction(target):
-        return WorkerKind.ASYNC
+        return HandlerKind.ASYNC
     if inspect.isfunction(target):
-        return WorkerKind.FUNCTION
+        return HandlerKind.FUNCTION
     raise DeclarationError(
         f"{target!r} cannot be assigned a queue: it must be a Worker or BatchWorker subclass, or a function"
     )
 
 
-def _kind_of_class(target: type) -> WorkerKind:
+def _kind_of_class(target: type) -> HandlerKind:
     name = "consume" if issubclass(target, Worker) else "consume_batch"
     consume = getattr(target, name)
     if inspect.isabstract(target):
@@ -392,13 +393,13 @@ def _kind_of_class(target: type) -> WorkerKind:
     if inspect.isfunction(inspect.getattr_static(target, name)):
         _check_arguments(consume, None, None)
     if inspect.iscoroutinefunction(consume):
-        return WorkerKind.ASYNC if name == "consume" else WorkerKind.ASYNC_BATCH
+        return HandlerKind.ASYNC if name == "consume" else HandlerKind.ASYNC_BATCH
     for hook in ("start", "stop"):
         if inspect.iscoroutinefunction(getattr(target, hook)):
             raise DeclarationError(
                 f"{target.__qualname__}.{hook} is async, and {name} is not: make {name} async too, or {hook} plain"
             )
-    return WorkerKind.WORKER if name == "consume" else WorkerKind.BATCH
+    return HandlerKind.CLASS if name == "consume" else HandlerKind.BATCH
 
 
 def _check_arguments(called: Any, *event: None) -> None:
@@ -461,7 +462,7 @@ def _payload_type(target: Any) -> Any:
     return Any
 
 
-def _check(name: str, kind: WorkerKind, options: Options) -> None:
+def _check(name: str, kind: HandlerKind, options: Options) -> None:
     for option, value, kinds in (
         ("concurrency", options.concurrency, int | None),
         ("processes", options.processes, int | None),

@@ -7,7 +7,7 @@ from types import CodeType
 from typing import Any, Final
 from weakref import WeakSet
 
-from .worker import BatchWorker, Worker
+from .handler_classes import BatchWorker, Worker
 
 WORKER_NUM: Final = "POSTROOM_WORKER_NUM"
 """The variable that passes ``process_queue --worker_num`` to the executors."""

@@ -99,7 +99,7 @@ class _BurialListener(Extension):
             DeadLetter(**known, queue=ending.queue, body=message.body, headers=own, traceback=traceback)
         )
         if inspect.isawaitable(returned):
-            from postroom.core.runtime.worker_loop import (
+            from postroom.core.runtime.handler_loop import (
                 current_loop,  # a process that only publishes does not need it
             )
 

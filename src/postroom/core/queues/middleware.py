@@ -101,7 +101,7 @@ class _AsyncConsumeMiddleware(ConsumeMiddleware):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the handler inside the async generator. If that swallows an exception, the attempt still fails. A
         synchronous worker stays on its thread, and sees the context variables that the generator has set."""
-        from postroom.core.runtime.worker_loop import OnLoop  # a process that only publishes does not need it
+        from postroom.core.runtime.handler_loop import OnLoop  # a process that only publishes does not need it
 
         enter = self._enter
 

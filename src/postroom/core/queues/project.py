@@ -19,7 +19,7 @@ def packages() -> list[str]:
     share none.
     """
     own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}
-    names = sorted((current().registry.worker_packages() | own) - _IN_EVERY_PROJECT)
+    names = sorted((current().registry.handler_packages() | own) - _IN_EVERY_PROJECT)
     return names if len(names) <= MAX_PACKAGES else []
 
 
@@ -28,7 +28,7 @@ def is_own_package(package: str) -> bool:
     module = sys.modules.get(package)
     if module is None or package in _IN_EVERY_PROJECT:
         return False
-    return package in current().registry.worker_packages() or _is_own(module)
+    return package in current().registry.handler_packages() or _is_own(module)
 
 
 def _is_own(module: ModuleType) -> bool:

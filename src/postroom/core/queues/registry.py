@@ -31,7 +31,7 @@ def find_route(name: QueueLike) -> Route[Any]:
         raise UnknownQueue(f"{name!r} is no queue: give a job, a Queue, or the name of one")
     registry = current().registry
     if name not in registry.queues:
-        registry.import_workers()
+        registry.import_handlers()
     known: Route[Any] | None = registry.queues.get(name) or _of_shared_job(name)
     if known is None:
         raise UnknownQueue(f"no queue {name!r} is declared{did_you_mean(name, list(registry.queues))}")
@@ -61,7 +61,7 @@ def find_assignment(queue: str) -> Assignment | None:
     imported first."""
     registry = current().registry
     if queue not in registry.assignments:
-        registry.import_workers()
+        registry.import_handlers()
     return registry.assignments.get(queue)
 
 

@@ -10,24 +10,24 @@ from postroom.errors import DeclarationError
 
 class Registry:
     """``queues`` and ``assignments`` are keyed by the queue's name. ``lifespans`` are in the order of their
-    declaration. ``import_workers`` imports the modules of the application that declare workers.
+    declaration. ``import_handlers`` imports the modules of the application that declare workers.
 
     ``errors`` is None unless the process collects wrong declarations in order to report them together. Each is then
     stored with the line that made it, instead of being raised.
     """
 
-    def __init__(self, import_workers: Callable[[], None]) -> None:
+    def __init__(self, import_handlers: Callable[[], None]) -> None:
         self.queues: dict[str, Any] = {}
         self.assignments: dict[str, Any] = {}
         self.lifespans: dict[str, Any] = {}
         self.errors: list[tuple[DeclarationError, Any]] | None = None
-        self._import_workers: Callable[[], None] | None = import_workers
+        self._import_handlers: Callable[[], None] | None = import_handlers
         self._importing = False
         self._lock = threading.RLock()
 
-    def find_workers_with(self, import_workers: Callable[[], None]) -> None:
+    def find_handlers_with(self, import_handlers: Callable[[], None]) -> None:
         """Replaces the function that imports the workers. A framework knows where its applications keep them."""
-        self._import_workers = import_workers
+        self._import_handlers = import_handlers
 
     def collect_errors(self) -> None:
         """Stores wrong declarations in ``errors`` from now on."""
@@ -38,21 +38,21 @@ class Registry:
         for error, _ in self.errors or ():
             raise error
 
-    def import_workers(self) -> None:
+    def import_handlers(self) -> None:
         """Imports the application's workers, unless that has succeeded before. Another thread waits until the import
         has finished, and a call from the import itself returns at once."""
-        if self._import_workers is None:
+        if self._import_handlers is None:
             return
         with self._lock:
-            if self._import_workers is not None and not self._importing:
+            if self._import_handlers is not None and not self._importing:
                 self._importing = True
                 try:
-                    self._import_workers()
-                    self._import_workers = None
+                    self._import_handlers()
+                    self._import_handlers = None
                 finally:
                     self._importing = False
 
-    def worker_packages(self) -> set[str]:
+    def handler_packages(self) -> set[str]:
         """Returns the top-level packages that declare workers."""
         return {each.target.__module__.partition(".")[0] for each in list(self.assignments.values())}
 

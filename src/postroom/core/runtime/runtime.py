@@ -12,7 +12,7 @@ from typing import Final
 
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
 from postroom.base.system.libraries import imported
-from postroom.base.system.threads import apart
+from postroom.base.system.threads import call_with_timeout
 from postroom.base.url import PydanticURL, SQLAlchemyURL
 from postroom.base.wire.message import Message
 from postroom.brokers import connect as brokers
@@ -107,7 +107,10 @@ class Runtime:
         try:
             # This imports modules. A signal handler that interrupted that, and published, would find half of a
             # module.
-            created = apart(self._checked_broker, "postroom-imports", seconds if messages else TIMEOUT_MAX), timeout
+            created = (
+                call_with_timeout(self._checked_broker, "postroom-imports", seconds if messages else TIMEOUT_MAX),
+                timeout,
+            )
         except TimeoutError:
             raise NotPublished(
                 f"{len(messages)} jobs not enqueued: Postroom could not import the broker's modules within "

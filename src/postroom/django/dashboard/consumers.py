@@ -10,7 +10,7 @@ from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, per_second, progress
 from postroom.base.policy.checks import long_after
-from postroom.base.policy.report import Running, WorkerReport
+from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
@@ -54,7 +54,7 @@ def consumers(request: HttpRequest) -> HttpResponse:
 def consumer_rows(queues: Sequence[ListedQueue], history: MetricsReader, counted: Sequence[str]) -> dict[str, Any]:
     """Returns the template context with up to ``MAX_CONSUMERS`` rows for the consumers of these queues, and their
     total number. Those that need attention come first. Attempts are counted for the queues in ``counted``."""
-    by_consumer: defaultdict[str, list[WorkerReport]] = defaultdict(list)
+    by_consumer: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     for state in queues:
         for report in state.reports:
             by_consumer[report.consumer].append(report)
@@ -84,7 +84,7 @@ def running_events(queues: Sequence[ListedQueue], user: Any, most: int) -> dict[
     return {"running": [_running_event(*pair, user) for pair in running[:most]], "running_count": len(running)}
 
 
-def _consumer(name: str, reports: list[WorkerReport]) -> dict[str, Any]:
+def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
     executors = {each.pid: each for report in reports for each in report.processes}.values()
     sizes = [each.memory for each in executors if each.memory is not None]
     remarks = sorted({report.problem for report in reports if report.problem})
@@ -127,11 +127,11 @@ def _megabytes(size: float | None) -> str:
     return UNKNOWN if size is None else f"{size / 1e6:,.0f} MB"
 
 
-def _is_late(its: Running, report: WorkerReport) -> bool:
+def _is_late(its: Running, report: ConsumerReport) -> bool:
     return its.seconds > long_after(its.limit, report.mean)
 
 
-def _running_event(its: Running, report: WorkerReport, user: Any) -> dict[str, Any]:
+def _running_event(its: Running, report: ConsumerReport, user: Any) -> dict[str, Any]:
     """Describes a running event. Its payload, progress text and stack need the permission to see payloads."""
     payloads = may_see_payloads(user, report.queue)
     reported = its.progress

@@ -56,7 +56,7 @@ class Watch:
         self.snapshot = Refreshed(self._read, self._every, PAGE_TIMEOUT)
         """The state of all queues, a few seconds old at most if the broker answers in time."""
         self.dead = DeadLetters(broker)
-        self._workers: Problem | None = _load_workers()
+        self._workers: Problem | None = _load_handlers()
         self._finder = ProblemFinder(broker)
         self._delayed = DelayedCounter(broker)
         self._finding = threading.Lock()
@@ -109,11 +109,11 @@ def watch() -> Watch:
         return _watch
 
 
-def _load_workers() -> Problem | None:
+def _load_handlers() -> Problem | None:
     """Imports the workers, which declare when a queue is too slow. Returns a problem if that fails, because then no
     consumer can start either."""
     try:
-        extend.current().registry.import_workers()
+        extend.current().registry.import_handlers()
     except Exception as error:
         log.exception("the workers cannot be imported")
         what = f"they cannot be imported, so no consumer can start: {describe_import_error(error)}"

@@ -7,7 +7,7 @@ from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
 
-from postroom.django.apps import import_workers
+from postroom.django.apps import import_handlers
 from postroom.errors import PostroomError
 from postroom.extend import current
 
@@ -17,7 +17,7 @@ from .models import Schedule
 def queues() -> list[tuple[str, str]]:
     """Returns the choices: all queues, including those that only a worker declares, or that only a schedule still
     names."""
-    import_workers()
+    import_handlers()
     names = {*current().registry.queues, *Schedule._default_manager.values_list("queue", flat=True)}
     return [(name, name) for name in sorted(names)]
 

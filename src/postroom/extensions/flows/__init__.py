@@ -6,6 +6,6 @@ with the same id, a *wake-up*, resumes the flow.
 
 ``machine`` decides which event may run a flow, and ``store`` carries out its decisions. ``execution`` is one replay
 of the function, and ``run`` is its public face. ``history`` matches calls to checkpoints. ``steps`` publishes the
-steps that are separate events, ``step_worker`` runs them, and ``signals`` delivers notifications, timeouts and
+steps that are separate events, ``step_handler`` runs them, and ``signals`` delivers notifications, timeouts and
 cancellations.
 """

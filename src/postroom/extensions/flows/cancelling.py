@@ -12,7 +12,7 @@ from collections.abc import Callable
 from threading import TIMEOUT_MAX
 from typing import Final
 
-from postroom.base.system.threads import apart
+from postroom.base.system.threads import call_with_timeout
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.states import CancelOutcome
@@ -109,7 +109,7 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
         return (row is not None and row.state in NOT_ENDED) or has_flows(queue, broker.queues())
 
     try:
-        return apart(ask, "postroom-cancel", timeout)
+        return call_with_timeout(ask, "postroom-cancel", timeout)
     except (BrokerError, SettingsError, TimeoutError) as error:  # a transaction must work without the broker
         why = str(error) or "the broker does not answer"
         log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, why)

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from postroom.base.signals import EventCancelled, Retry, ShuttingDown
-from postroom.base.system.threads import apart
+from postroom.base.system.threads import call_with_timeout
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
@@ -319,7 +319,7 @@ class Execution:
         key."""
         if not (step.uses_key or step.has_begun or step.once):
             with suppress(TimeoutError):
-                apart(partial(self._reserve_key, step), "postroom-key", RESERVE_TIMEOUT)
+                call_with_timeout(partial(self._reserve_key, step), "postroom-key", RESERVE_TIMEOUT)
         step.uses_key = True
         return step.key
 

@@ -28,7 +28,7 @@ from postroom.extensions.results.output_rows import Part
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from . import cancelling, erasing, step_worker
+from . import cancelling, erasing, step_handler
 from .failure import Failure, failure_of_burial
 from .lost_result import checkpoint_of
 from .machine import Action, Buried, Dropped, token_of
@@ -80,16 +80,16 @@ class Flows(Extension):
             raise Drop(f"flow {key.flow} of {key.queue} has the result of this step, or no longer waits for it")
 
     async def admit_async(self, queue: str, message: Message) -> None:
-        if h.STEP not in message.headers or message.is_repeated or not await step_worker.is_surely_awaited(message):
+        if h.STEP not in message.headers or message.is_repeated or not await step_handler.is_surely_awaited(message):
             await super().admit_async(queue, message)
 
     def on_result(self, attempt: Attempt, result: Any) -> None:
         (message,) = attempt.messages
         if h.STEP in message.headers:
-            step_worker.store_result(attempt, result, find_queue(attempt.queue).max_bytes)
+            step_handler.store_result(attempt, result, find_queue(attempt.queue).max_bytes)
 
     async def on_result_async(self, attempt: Attempt, result: Any) -> None:
-        if not await step_worker.try_store_result(attempt, result):
+        if not await step_handler.try_store_result(attempt, result):
             await super().on_result_async(attempt, result)
 
     def on_ended(self, ending: Ending) -> None:

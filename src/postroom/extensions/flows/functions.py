@@ -210,7 +210,7 @@ def _unchecked(function: Callable[..., Any]) -> ValueType:
     return annotated if isinstance(annotated, RecordedClasses) else UncheckedType(annotated)
 
 
-def result_type_of_worker(worker: Any) -> ValueType:
+def result_type_of_handler(worker: Any) -> ValueType:
     """Returns the type that decodes the results of another queue's worker, without enforcing its annotation."""
     return _unchecked(getattr(worker, "function", None) or getattr(worker, "consume", worker))
 

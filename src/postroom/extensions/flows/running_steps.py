@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.base.policy.report import MAX_RUNNING, WorkerReport
+from postroom.base.policy.report import MAX_RUNNING, ConsumerReport
 from postroom.base.signals import Retry
 from postroom.base.wire.step_key import ID_PREFIX
 from postroom.extend import Broker, Cancelling, MissingQueue
@@ -65,7 +65,7 @@ def _is_running(broker: Broker, queues: Collection[str], step: Row, waited: floa
     return any(_may_run(report, prefix, waited) for report in _reports(broker, queues))
 
 
-def _reports(broker: Broker, queues: Collection[str]) -> list[WorkerReport]:
+def _reports(broker: Broker, queues: Collection[str]) -> list[ConsumerReport]:
     consumers = {}
     for queue in queues:
         try:
@@ -75,7 +75,7 @@ def _reports(broker: Broker, queues: Collection[str]) -> list[WorkerReport]:
     return broker.reports(consumers, ANSWER_TIMEOUT, True)
 
 
-def _may_run(report: WorkerReport, prefix: str, waited: float) -> bool:
+def _may_run(report: ConsumerReport, prefix: str, waited: float) -> bool:
     # A full report lists the oldest events, so it omits none that began before the step was abandoned, unless even
     # its newest one is that old.
     is_incomplete = len(report.running) >= MAX_RUNNING and report.running[-1].seconds > waited

@@ -1,5 +1,5 @@
 """Steps that are separate events: those of ``Run.each`` and ``Run.all``, jobs with options, child flows, and steps
-in the application's queues. This module describes and publishes them, and ``step_worker`` runs them.
+in the application's queues. This module describes and publishes them, and ``step_handler`` runs them.
 
 Such an event names its step in a header, and its worker's result is stored as an item of the step's checkpoint. The
 process that stores the last item wakes the flow.
@@ -44,7 +44,7 @@ from .functions import (
     name_of,
     reference,
     result_type,
-    result_type_of_worker,
+    result_type_of_handler,
     with_secrets,
     with_shapes,
 )
@@ -193,7 +193,7 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
     assignment = find_assignment(queue.name)
-    declared = ANY if assignment is None else result_type_of_worker(assignment.target)
+    declared = ANY if assignment is None else result_type_of_handler(assignment.target)
     return Items(queue.name, "queue", [], payloads, queue, payloads, [declared] * len(payloads), options)
 
 
@@ -247,8 +247,8 @@ def _check(definition: Definition, function: Callable[..., Any], once: bool, opt
             f"{name_of(job.function)} is a flow, which has its own attempts, time limits and transactions: call it "
             "with run.step, and leave out max_attempts and timeout"
         )
-    has_own_worker = job is not None and job.has_own_queue
-    check_step(function, definition.is_async or has_own_worker, once)
+    has_own_handler = job is not None and job.has_own_queue
+    check_step(function, definition.is_async or has_own_handler, once)
 
 
 def _of_calls(

@@ -181,7 +181,7 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
     def consume(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from postroom.extensions.flows.step_worker import run_job
+            from postroom.extensions.flows.step_handler import run_job
 
             return run_job(declared.function, call, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)
@@ -190,7 +190,7 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
     async def consume_async(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
-            from postroom.extensions.flows.step_worker import run_job_async
+            from postroom.extensions.flows.step_handler import run_job_async
 
             return await run_job_async(declared.function, declared.call_async, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)

@@ -71,8 +71,8 @@ def _named(name: str) -> Queue[Any]:
     if queue is None:
         queue = Queue(name)
         queue.is_implied = True
-    has_own_worker = name in registry.assignments and not queue.is_shared  # which ``_other_jobs`` refuses
-    if not has_own_worker:
+    has_own_handler = name in registry.assignments and not queue.is_shared  # which ``_other_jobs`` refuses
+    if not has_own_handler:
         queue.check_named_by_job()
     return queue
 

@@ -13,9 +13,9 @@ from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleState
 
 from .changes import ScheduleEvent, StoredSchedule
+from .handler import message_for
 from .publishing import queue_and_event
 from .store import ScheduleStore
-from .worker import message_for
 
 log = logging.getLogger("postroom")
 

@@ -27,8 +27,8 @@ from postroom.extensions.calls.definition import definition_of
 
 from .changes import ScheduleEvent, StoredSchedule
 from .extension import RunTimeSchedules, run_now
+from .handler import consume, message_for
 from .store import ScheduleStore
-from .worker import consume, message_for
 
 MAX_NAME_LENGTH: Final = 80
 MAX_PREVIEW_COUNT: Final = 100

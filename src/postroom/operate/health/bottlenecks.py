@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from postroom.base.formatting import counted
-from postroom.base.policy.report import Bottleneck, WorkerReport
+from postroom.base.policy.report import Bottleneck, ConsumerReport
 
 _REASONS: Final[dict[str, str]] = {
     Bottleneck.DECLARED: "as its worker declares: raise concurrency= or processes= there",
@@ -27,7 +27,7 @@ _REASONS: Final[dict[str, str]] = {
 }
 
 
-def held_back(reports: Iterable[WorkerReport]) -> str:
+def held_back(reports: Iterable[ConsumerReport]) -> str:
     """Returns a clause about the commonest bottleneck of these consumers, or "" if any of them has a free slot."""
     active = [report for report in reports if not report.stopping]
     if not active or any(report.bottleneck not in _REASONS for report in active):

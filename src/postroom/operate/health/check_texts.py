@@ -6,7 +6,7 @@ from postroom.base.formatting import counted, span, with_name
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.base.policy.failures import always_failing
-from postroom.base.policy.report import Occupant, Running, WorkerReport, backlog, main_occupant, stranger
+from postroom.base.policy.report import ConsumerReport, Occupant, Running, backlog, main_occupant, stranger
 
 from .listing import REPORT_TIMEOUT
 
@@ -93,7 +93,7 @@ def how_long(running: Running) -> str:
     return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
 
 
-def shared_with(other: WorkerReport) -> str:
+def shared_with(other: ConsumerReport) -> str:
     """Returns a sentence about a consumer of another project, which ``stranger`` has found."""
     code = ", ".join(other.project[:3]) + (" …" if len(other.project) > 3 else "")
     return (

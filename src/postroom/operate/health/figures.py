@@ -70,12 +70,12 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     refuse_on_a_loop("queue_figures", "asyncio.to_thread(queue_figures, …)")
     names = [each if isinstance(each, str) else registry.find_queue(each).name for each in queues]
     if not names and not broker().lists_queues:
-        current().registry.import_workers()
+        current().registry.import_handlers()
     outboxes = read_outboxes()
     try:
         listed = list_queues(broker(), names, outboxes, flows=True).queues
     except UnknownQueue:
-        current().registry.import_workers()
+        current().registry.import_handlers()
         listed = list_queues(broker(), names, outboxes, flows=True).queues
     for state in listed:
         if state.error is not None:

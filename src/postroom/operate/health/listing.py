@@ -9,7 +9,7 @@ from msgspec import Struct, structs
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import Seen, longest
 from postroom.base.policy.failures import FailureReport
-from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
+from postroom.base.policy.report import ConsumerReport, Running, put_off, time_to_clear
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
@@ -34,7 +34,7 @@ class ListedQueue(Struct):
     figures: Figures | None
     error: str | None = None
     outbox: Waiting | None = None
-    reports: list[WorkerReport] = []
+    reports: list[ConsumerReport] = []
     waiting_flows: int = 0
     asked: bool = False
     former: list[FailureReport] = []  # the stored failures of earlier consumers, which the list of problems adds
@@ -194,7 +194,7 @@ def list_queues_in_broker(
         # A consumer that is stopping has events in hand, but is not counted.
         if everyone or figures.consumers or figures.in_hand or (queue in starting and not figures.paused):
             expected[queue] = figures.consumers
-    by_queue: defaultdict[str, list[WorkerReport]] = defaultdict(list)
+    by_queue: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     silenced = ""
     try:
         for report in broker.reports(expected, REPORT_TIMEOUT, everyone):
@@ -209,7 +209,7 @@ NOT_MADE: Final = Figures(0, None, None, 0, 0, None, paused=False)
 """The numbers of a queue that does not exist yet."""
 
 
-def _oldest_due(oldest: float | None, reports: list[WorkerReport]) -> float | None:
+def _oldest_due(oldest: float | None, reports: list[ConsumerReport]) -> float | None:
     """Corrects the age of the oldest ready event for those that wait in lines and are not due. No event that is due
     has waited since before a consumer last found the queue empty."""
     if oldest is None:
@@ -217,7 +217,7 @@ def _oldest_due(oldest: float | None, reports: list[WorkerReport]) -> float | No
     return min([oldest, *(report.emptied for report in reports if report.emptied is not None)])
 
 
-def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerReport]) -> ListedQueue:
+def _listed(queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport]) -> ListedQueue:
     """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
     if isinstance(answer, BrokerError) and not isinstance(answer, MissingQueue):
         return ListedQueue(queue, None, str(answer))
@@ -236,7 +236,7 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerRepor
     return ListedQueue(queue, figures, reports=reports)
 
 
-def _with_fewer_postponed(report: WorkerReport, share: float) -> WorkerReport:
+def _with_fewer_postponed(report: ConsumerReport, share: float) -> ConsumerReport:
     """Returns the report with its number of postponed events multiplied by ``share``. A consumer counts them until
     they are due, even if somebody has cancelled, purged or retried them meanwhile."""
     if (limited := report.limited) is None:

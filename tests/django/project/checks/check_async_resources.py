@@ -10,7 +10,7 @@ from asgiref.sync import async_to_sync
 
 from postroom import BatchWorker, around_consume, assign_queue, lifespan, queue_json_publish
 from postroom.core.runtime import runtime
-from postroom.testing.application import load_workers
+from postroom.testing.application import load_handlers
 from postroom.testing.room import open_room
 
 Guest = import_module("guests.models").Guest
@@ -18,7 +18,7 @@ Guest = import_module("guests.models").Guest
 
 @pytest.fixture
 def own_declarations() -> Iterator[None]:
-    load_workers()
+    load_handlers()
     snapshot = runtime.swap(runtime.current().copy())
     yield
     runtime.swap(snapshot)

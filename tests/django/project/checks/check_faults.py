@@ -9,7 +9,7 @@ from django.test import TestCase, TransactionTestCase
 
 from postroom import BatchWorker, Queue, assign_queue, current_event, queue_json_publish, queue_json_publish_many
 from postroom.core.runtime import runtime
-from postroom.django.apps import import_workers
+from postroom.django.apps import import_handlers
 from postroom.testing import PostroomMixin, faults
 from postroom.testing.drained import Drained
 
@@ -23,7 +23,7 @@ class Faulty(PostroomMixin):
     """A queue whose worker writes one row an event, and one that writes a row each time."""
 
     def setUp(self) -> None:
-        import_workers()  # they stay
+        import_handlers()  # they stay
         snapshot = runtime.swap(runtime.current().copy())
         self.addCleanup(runtime.swap, snapshot)
         self.careful: Queue[str] = Queue("careful", str)

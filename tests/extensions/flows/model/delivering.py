@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from postroom import Retry
-from postroom.base.policy.report import Running, WorkerReport
+from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession, copied
 from postroom.brokers.memory_lines import QueuedEvent
@@ -22,7 +22,7 @@ from postroom.core.consumer.log import Log
 from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.protocol import Failed
 from postroom.core.queues import registry
-from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
+from postroom.core.runtime.handler_loop import HandlerLoop, current_loop
 from postroom.errors import BrokerError
 from soaks.simulator.kernel import Process, current
 
@@ -114,19 +114,19 @@ class WatchedSession(Session):
         self._broker.sessions.append(self)
         current().process.on_exit.append(self.crash)
         self._broker.queue(offer.queue).ready.remove(offer.event)
-        self._listener.delivered([self.hand_out(offer.queue, offer.event)])
+        self._listener.on_deliveries([self.hand_out(offer.queue, offer.event)])
 
     def ask(self, question):
         """Answers at once, because the world may have stopped the consumer's process."""
         answer = Future()
-        answer.set_result(self._reports() if isinstance(question, list) else self._listener.asked(question))
+        answer.set_result(self._reports() if isinstance(question, list) else self._listener.on_question(question))
         return answer
 
     def _reports(self):
         """Returns what a whole consumer would report of its running event."""
         deliveries = [event.delivery for event in self.consumer.deliveries.in_flight.running()]
         return [
-            WorkerReport(str(id(self)), queue, 0.0, 1, None, 0.0, 0, 1, None, None, running=[running])
+            ConsumerReport(str(id(self)), queue, 0.0, 1, None, 0.0, 0, 1, None, None, running=[running])
             for queue, running in ((its.queue, Running(its.message.id, 0.0, None, 0)) for its in deliveries)
         ]
 
@@ -136,7 +136,7 @@ class WatchedSession(Session):
         world.tick()
         if not world.journal.actor.offline:
             return await super().bury(delivery, headers)
-        self._listener.lost("the broker does not answer")
+        self._listener.on_disconnect("the broker does not answer")
         self._loop.call_later(0.01, self._reconnect, delivery)
         return False
 
@@ -144,8 +144,8 @@ class WatchedSession(Session):
         self.consumer.world.journal.actor.offline = False
         event = super().delete(delivery.queue, delivery.tag)
         event.returns += 1
-        self._listener.regained()
-        self._listener.delivered([self.hand_out(delivery.queue, event)])
+        self._listener.on_reconnect()
+        self._listener.on_deliveries([self.hand_out(delivery.queue, event)])
 
     async def reschedule(self, delivery, headers, delay):
         """Leaves a retry in place to the next consumer, which comes when the retry is due."""
@@ -192,7 +192,7 @@ class WatchedConsumer(InlineConsumer):
             # A hook of an extension may raise during a fault, which ends a real executor too.
             with suppress(BrokerError, Retry), ExitStack() as stack:
                 if self.start(queue.name).runner.kind.is_async:
-                    current_loop.set(stack.enter_context(closing(WorkerLoop())))
+                    current_loop.set(stack.enter_context(closing(HandlerLoop())))
                 InlineConsumer.consume(self, queue, events)
             self.world.tick()
 

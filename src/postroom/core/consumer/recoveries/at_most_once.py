@@ -14,7 +14,7 @@ from msgspec import Struct, structs
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.blame import WITH_CONSUMER
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Session
@@ -70,7 +70,7 @@ class AtMostOnce(Recovery):
         started = set(await shared.session.started([event.delivery for event in events]))
         orphans = []
         for event in events:
-            if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
+            if not event.is_delivery_valid or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
                 continue
             if self._queue.prefetch is None:
                 self._settlement.give_back([event])
@@ -105,7 +105,7 @@ class AtMostOnce(Recovery):
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
         """Calls ``not_sent`` instead if the recording fails, or the executor is stopping by then."""
         for event in events:
-            event.noted = True
+            event.is_start_recorded = True
         self._settlement.tasks.start(self._send(executor, events, work, not_sent))
 
     async def _send(
@@ -124,9 +124,9 @@ class AtMostOnce(Recovery):
     async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
         """If a delivery is invalid or the recording fails, returns False after a short delay."""
         for event in events:
-            event.noted = True
+            event.is_start_recorded = True
         deliveries = [event.delivery for event in events]
-        if all(event.held for event in events) and await self._shared.session.note_starts(deliveries):
+        if all(event.is_delivery_valid for event in events) and await self._shared.session.note_starts(deliveries):
             return True
         await asyncio.sleep(NOTE_RETRY_DELAY)
         return False
@@ -136,5 +136,5 @@ class AtMostOnce(Recovery):
     def must_record_ending(self, failed: Failed | None) -> bool:
         return failed is None or failed.kind not in _NOTHING_TO_RECORD
 
-    def add_to(self, report: WorkerReport) -> WorkerReport:
+    def add_to(self, report: ConsumerReport) -> ConsumerReport:
         return structs.replace(report, orphans=len(self.undecided))

@@ -24,7 +24,7 @@ from postroom.base.wire import headers as h
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
-from postroom.core.queues.assign import WorkerKind
+from postroom.core.queues.assign import HandlerKind
 
 from .executor_load import BUSY_SHARE, ExecutorLoad
 from .profile import Charge, Company, QueueProfile
@@ -158,7 +158,7 @@ class AdaptiveSize(PoolSize):
 
     def places(self, queue: QueueState) -> list[Place]:
         profile = self._profile(queue.name)
-        loads = [load for load in self._loads.values() if load.executor.able]
+        loads = [load for load in self._loads.values() if load.executor.accepts_events]
         places = self._fit_places(profile, loads)
         if any(place.free for place in places) or not self._is_impatient(profile):
             return places
@@ -215,7 +215,7 @@ class AdaptiveSize(PoolSize):
         return bool(self._active) or self.processes > 1 or bool(self._with_old_code)
 
     def isolate(self, queue: QueueState) -> bool:
-        if queue.declaration.kind is not WorkerKind.FUNCTION:
+        if queue.declaration.kind is not HandlerKind.FUNCTION:
             return False
         queue.needs_own_process = True
         self._revise_terms([self._profile(queue.name)], time.monotonic())
@@ -287,7 +287,7 @@ class AdaptiveSize(PoolSize):
         self._core_budget.limits = budgets.core_limits(self._cores, self._core_budget.used_by_long)
         busy = [profile for profile in self._active.values() if profile.held or profile.queue.waiting]
         self._book(now)
-        if counter := next((executor for executor in self._loads if executor.able), None):
+        if counter := next((executor for executor in self._loads if executor.accepts_events), None):
             self._resources.count_connections(counter)
         self._set_processes(now, self._needed_processes(busy))
         changed = self._assign_slots(busy, now)
@@ -380,7 +380,7 @@ class AdaptiveSize(PoolSize):
 
     def _needed_processes(self, busy: list[QueueProfile]) -> int:
         """Returns how many executors are in use, plus those that the most demanding queue could fill now."""
-        loads = [load for load in self._loads.values() if load.executor.able]
+        loads = [load for load in self._loads.values() if load.executor.accepts_events]
         in_use = [load for load in loads if load.company is not None]
         wanted = max((self._wanted_processes(profile, in_use) for profile in busy), default=0)
         return max(1, len(in_use) + wanted)
@@ -401,7 +401,7 @@ class AdaptiveSize(PoolSize):
         return int(self._may_spread(profile, fit))
 
     def _set_processes(self, now: float, needed: int) -> None:
-        able = sum(executor.able for executor in self._members)
+        able = sum(executor.accepts_events for executor in self._members)
         self._short_since = min(self._short_since, now) if needed > able else math.inf
         if needed < self.processes:
             self._lacks_memory = False

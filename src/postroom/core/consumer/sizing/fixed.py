@@ -7,7 +7,7 @@ from postroom.base.policy.report import Bottleneck
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import WorkerKind
+from postroom.core.queues.assign import HandlerKind
 
 from .size import Bounds, Place, PoolSize, declared_bounds, declares_size, spread
 
@@ -47,7 +47,7 @@ class FixedSize(PoolSize):
             return Bounds(declared.executors, self._capacity, self._capacity * declared.executors)
         if is_open:
             # Each executor has one instance of a class, which need not be thread-safe.
-            each = self.threads if queue.kind == WorkerKind.FUNCTION else 1
+            each = self.threads if queue.kind == HandlerKind.FUNCTION else 1
             total = each * self.processes
         else:
             each = declared.each
@@ -93,7 +93,7 @@ class FixedSize(PoolSize):
     def places(self, queue: QueueState) -> list[Place]:
         if not self.competes(queue):  # async workers stay together
             return super().places(queue)[: self.bounds(queue).executors]
-        able = [executor for executor in self._members if executor.able]
+        able = [executor for executor in self._members if executor.accepts_events]
         return [spread(executor, queue, self.threads - self._busy_threads(executor)) for executor in able]
 
     def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:

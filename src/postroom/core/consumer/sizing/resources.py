@@ -168,7 +168,7 @@ class Resources:
             self._ask(executor)
 
     def _ask(self, executor: ExecutorProcess) -> None:
-        if self._counter is None or not self._counter.able or self._counter.status is not None:
+        if self._counter is None or not self._counter.accepts_events or self._counter.status is not None:
             self._counter = executor
             executor.send(CountConnections())
 

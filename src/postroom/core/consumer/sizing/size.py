@@ -129,7 +129,7 @@ class PoolSize(ABC):
     def places(self, queue: QueueState) -> list[Place]:
         """Returns the executors that accept events of the queue."""
         each = self._ceilings[queue.name].each
-        return [spread(executor, queue, each) for executor in self._members if executor.able]
+        return [spread(executor, queue, each) for executor in self._members if executor.accepts_events]
 
     def is_exclusive(self, queue: QueueState) -> bool:
         """Returns whether the queue's events never share their executor with another, although it has threads."""

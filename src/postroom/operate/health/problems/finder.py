@@ -59,7 +59,7 @@ class ProblemFinder:
         self._bounds_of = bounds_of
         self._past = Past(broker)
         self._letters = Letters(broker)
-        self._schedules = _Cached[schedules.Schedules](MAX_AGE)
+        self._schedules = _Cached[schedules.ScheduleSnapshot](MAX_AGE)
         self._flows = _Cached[list[Problem]](MAX_AGE)
         age = 0.0 if broker.polls_cheaply else MAX_REMOTE_AGE
         self._metrics = _Cached[None](age)

@@ -25,10 +25,10 @@ from postroom.base.policy.backlog import (
 from postroom.base.policy.checks import Bounds, CheckState, Level
 from postroom.base.policy.delays import is_old_pause
 from postroom.base.policy.report import (
+    ConsumerReport,
     ExecutorReport,
     KeyShare,
     Limited,
-    WorkerReport,
     binding_limit,
     busiest,
     main_occupant,
@@ -161,7 +161,7 @@ def _past_burst(broker: Broker, state: ListedQueue) -> str:
     return f"they were published in a burst of {span(max(lasted, 1.0))}, which ended {span(quiet)} ago"
 
 
-def _arrivals(found: Causes, reports: Sequence[WorkerReport]) -> str:
+def _arrivals(found: Causes, reports: Sequence[ConsumerReport]) -> str:
     period = f"in the last {span(time.time() - found.since)}"
     if found.usual_rate is not None:
         arriving, usual = _rates(found.arriving, found.usual_rate)
@@ -244,7 +244,7 @@ def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator
 def growing_memory(states: Sequence[ListedQueue]) -> Iterator[Problem]:
     """Yields a problem for executors whose memory keeps growing: one for each set of queues that they serve, about
     the executor that grows fastest."""
-    served: dict[tuple[str, int], tuple[WorkerReport, ExecutorReport, list[str]]] = {}
+    served: dict[tuple[str, int], tuple[ConsumerReport, ExecutorReport, list[str]]] = {}
     for report in (report for state in states for report in state.reports):
         for process in report.processes:
             if process.growth:

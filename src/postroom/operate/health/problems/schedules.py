@@ -26,7 +26,7 @@ PUBLISHER = "schedules"
 """The queue whose worker publishes the schedules that are stored in Django's database."""
 
 
-class Schedules(Struct, frozen=True):
+class ScheduleSnapshot(Struct, frozen=True):
     """The schedules, as they were ``at`` this time. ``due`` has, by queue, the earliest time of a schedule in the
     code that is not published yet. ``others`` are those of extensions."""
 
@@ -35,7 +35,7 @@ class Schedules(Struct, frozen=True):
     others: list[PlannedSchedule]
 
 
-def read(broker: Broker) -> Schedules:
+def read(broker: Broker) -> ScheduleSnapshot:
     """Returns when each schedule in the code is next due according to its stream, and the schedules of extensions.
     Raises PostroomError."""
     at, due = datetime.now(UTC), {}
@@ -45,10 +45,10 @@ def read(broker: Broker) -> Schedules:
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
                 due[queue] = assignment.schedule.after(record.due)
     extensions = current().extensions.select(Extension.schedules)
-    return Schedules(at, due, [plan for each in extensions for plan in each.troubled_schedules()])
+    return ScheduleSnapshot(at, due, [plan for each in extensions for plan in each.troubled_schedules()])
 
 
-def late_or_broken(schedules: Schedules, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
+def late_or_broken(schedules: ScheduleSnapshot, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
     paused = {queue for queue, state in states.items() if state.figures and state.figures.paused}
     in_code = [
         problem
@@ -73,7 +73,7 @@ def late_or_broken(schedules: Schedules, states: Mapping[str, ListedQueue]) -> I
             yield from _late(subject, plan.queue, safe(plan.schedule), overdue, states.get(plan.queue))
 
 
-def _in_code(state: ListedQueue, schedule: str, schedules: Schedules) -> Iterator[Problem]:
+def _in_code(state: ListedQueue, schedule: str, schedules: ScheduleSnapshot) -> Iterator[Problem]:
     queue, reports = state.queue, state.failures
     failures = [
         each for each in since_success(reports) if each.fate != "buried" or (state.figures and state.figures.dead)

@@ -12,7 +12,7 @@ from typing import Final
 
 from postroom.base.formatting import span
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.report import WorkerReport
+from postroom.base.policy.report import ConsumerReport
 from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
@@ -33,7 +33,7 @@ LIVE_IN_USE: Final = 600.0
 OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLOCKED, CheckState.CANNOT_CHECK})
 
 
-def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> list[Problem]:
+def of_surroundings(broker: Broker, reports: Iterable[ConsumerReport] = ()) -> list[Problem]:
     """Returns the broker's hazards and the problems of the consumers' disks, the databases and the live server. It
     leaves out a broker or a database that cannot be reached, because other detectors report that."""
     hazards: list[Problem] = []

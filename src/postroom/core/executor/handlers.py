@@ -12,7 +12,7 @@ from msgspec import structs
 
 from postroom.base.wire import event
 from postroom.core.queues import registry
-from postroom.core.runtime.worker_loop import current_loop
+from postroom.core.runtime.handler_loop import current_loop
 
 from . import thread_safety
 from .database_server import count_connections
@@ -46,7 +46,7 @@ from .slot import Slot
 from .threads import QueueThreads, ThreadPool
 
 if TYPE_CHECKING:
-    from .async_worker import Slots, WorkerTasks
+    from .async_handlers import HandlerTasks, Slots
 
 MAX_PROGRESS_LENGTH: Final = 100  # characters
 
@@ -54,7 +54,7 @@ Started = tuple[QueueRunner, OwnThread | None]
 """A worker, and the thread on which it has started if it needs one of its own."""
 
 
-class Workers:
+class Handlers:
     """The workers of all queues of an executor. Synchronous ones share a pool of threads, and async ones share an
     event loop. A pool of one thread uses the main thread, where the soft time limit can interrupt even a system call.
     A larger one uses it for the events for which the consumer asks."""
@@ -75,7 +75,7 @@ class Workers:
         # An application that declares the option knows about threads.
         self._warns = bool(self._movable) and not _declares_thread_unsafe_job()
         self._modules = 0  # how many were imported at the latest look for hazards
-        self._queues: dict[str, QueueThreads | WorkerTasks] = {}
+        self._queues: dict[str, QueueThreads | HandlerTasks] = {}
         self._async_slots: Slots | None = None
         self._reports: dict[str, OutcomeReport] = {}
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
@@ -91,11 +91,11 @@ class Workers:
             report = OutcomeReport(runner, scoreboard, send, self._waiting, recycles)
             self._reports[runner.name] = report
             if runner.kind.is_async:
-                from . import async_worker
+                from . import async_handlers
 
                 loop = current_loop.get().loop
-                self._async_slots = self._async_slots or async_worker.Slots(scoreboard, loop)
-                self._queues[runner.name] = async_worker.WorkerTasks(report, self._async_slots, loop)
+                self._async_slots = self._async_slots or async_handlers.Slots(scoreboard, loop)
+                self._queues[runner.name] = async_handlers.HandlerTasks(report, self._async_slots, loop)
             else:
                 self._queues[runner.name] = QueueThreads(report, self._pool, thread, self._after_event)
 

@@ -19,7 +19,7 @@ SLOW_START: Final = 10.0  # seconds after which a worker that is still starting 
 
 
 class Pool(Protocol):
-    """The part of ``ExecutorPool`` that ``WorkerStarts`` uses."""
+    """The part of ``ExecutorPool`` that ``HandlerStarts`` uses."""
 
     serving: bool
     stopping: bool
@@ -32,7 +32,7 @@ class Pool(Protocol):
     def leave_shared_threads(self, reasons: dict[str, str]) -> bool: ...
 
 
-class WorkerStarts:
+class HandlerStarts:
     """The starts of the workers in a pool's executors. The future ``first`` resolves when the first start has
     succeeded or failed, with the error of each queue that failed."""
 
@@ -56,7 +56,7 @@ class WorkerStarts:
             return
         text = f"the worker of {executor.starting} is still starting after {SLOW_START:g} s"
         others = [name for name in self._pool.names if name != executor.starting]
-        if not others or executor.alone or executor.starting not in self._pool.names:
+        if not others or executor.is_quarantine or executor.starting not in self._pool.names:
             log.warning("%s", text)
         else:
             log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
@@ -67,7 +67,7 @@ class WorkerStarts:
         if not name or self._pool.has_chosen_pool(name):
             self.failed(dict.fromkeys(self._pool.names, reason))
         elif name in self._pool.names:  # otherwise it has already moved
-            if executor.alone or len(self._pool.names) == 1:
+            if executor.is_quarantine or len(self._pool.names) == 1:
                 self.failed({name: reason})
             else:
                 self._pool.give_away({name: reason})
@@ -76,11 +76,11 @@ class WorkerStarts:
         """Moves the queues whose workers cannot start to other pools, and has the executor serve the rest. Ends the
         executor if no queue remains, or if it is the quarantine executor."""
         reasons = {name: reason for name, reason in reasons.items() if name in self._pool.names}
-        if executor.alone or len(reasons) == len(self._pool.names):
+        if executor.is_quarantine or len(reasons) == len(self._pool.names):
             executor.end()
             # Workers that need the main thread can start in their own executor. The last one keeps this pool.
             misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
-            movable = misplaced and executor.shared and not executor.alone
+            movable = misplaced and executor.shared and not executor.is_quarantine
             if not (movable and self._pool.leave_shared_threads(misplaced)):
                 self.failed(reasons)
             return

@@ -11,10 +11,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import event_of
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.statements import StatementScope
-from postroom.core.runtime.worker_loop import current_loop
 
-from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
+from .consume import ItemOrBatch, Opened, begin_part, end_part, items_of, marking_done
 from .protocol import RUNNING, Item, Scoreboard
 from .report import OutcomeReport
 from .slot import Slot
@@ -58,7 +58,7 @@ class Slots:
                 slot.enforce()
 
 
-class WorkerTasks:
+class HandlerTasks:
     """Runs the events of one async worker as tasks on ``loop``. Any thread may call ``put``, ``recall`` and ``end``.
 
     A worker may cancel all tasks on the loop, or stop it. So a task's done callback frees its slot, and an event
@@ -69,8 +69,10 @@ class WorkerTasks:
         self._runner = report.runner
         self._report = report
         self._slots = slots
-        self._waiting: deque[Job] = deque()
-        self._unstarted: dict[Slot, Job] = {}  # they have a task, but another may block the loop before it runs
+        self._waiting: deque[ItemOrBatch] = deque()
+        self._unstarted: dict[
+            Slot, ItemOrBatch
+        ] = {}  # they have a task, but another may block the loop before it runs
         self._is_batch = report.runner.kind.is_batch
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
@@ -94,7 +96,7 @@ class WorkerTasks:
             jobs.append(job)
         return [item.place for job in jobs for item in items_of(job)]
 
-    def _next(self) -> Job | None:
+    def _next(self) -> ItemOrBatch | None:
         try:
             return self._waiting.popleft()
         except IndexError:  # perhaps another thread has just taken it
@@ -216,6 +218,6 @@ def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) 
 def consume_here(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     """Consumes a batch or single events of an async worker, one after the other, and waits for them."""
     loop = current_loop.get()
-    tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)
+    tasks = HandlerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)
     tasks.put(items, 1)
     loop.wait(tasks.end())

@@ -46,7 +46,7 @@ class Finished(Struct, frozen=True):
     shape: str
 
 
-class StepWorker(Struct):
+class StepHandler(Struct):
     """One attempt of a step. ``route`` has its default attempts and the limit on its result. ``path`` names its
     function, and ``max_attempts`` is that of ``Run.options``."""
 
@@ -136,9 +136,9 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
     return await worker.run_async(partial(_prepare, attempt, call), call.timeout or definition.timeout)
 
 
-def _for_call(definition: Definition, attempt: Attempt, call: Call) -> StepWorker:
+def _for_call(definition: Definition, attempt: Attempt, call: Call) -> StepHandler:
     queue, own_attempts = definition.steps, call.max_attempts or None
-    return StepWorker(attempt, queue, definition.rules, call.function, call.once, definition.using, own_attempts)
+    return StepHandler(attempt, queue, definition.rules, call.function, call.once, definition.using, own_attempts)
 
 
 def _prepare(attempt: Attempt, call: Call) -> Prepared:
@@ -171,14 +171,14 @@ def _prepare_job(
     return function, partial(call, args, keywords)
 
 
-def _for_job(function: Callable[..., Any]) -> StepWorker:
+def _for_job(function: Callable[..., Any]) -> StepHandler:
     attempt = current_attempt()
     headers = attempt.messages[0].headers
     job = current().registry.assignments[attempt.queue].for_event(headers)
     call = msgspec.json.decode(h.text(headers, h.STEP_OPTIONS), type=JobCall)
     once = job.options.once or call.once
     using = job.options.using if job.options.once else call.using
-    return StepWorker(attempt, job.route, job.retry_rules, location_of(function), once, using, call.max_attempts)
+    return StepHandler(attempt, job.route, job.retry_rules, location_of(function), once, using, call.max_attempts)
 
 
 def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:

@@ -13,7 +13,7 @@ def _worker_num(threaded: bool = False, disable_timeout: bool = False, worker_nu
     return worker_num
 
 
-class _Worker(ABC, Generic[P]):
+class _HandlerClass(ABC, Generic[P]):
     """The base of worker classes. Each executor creates one instance.
 
     If ``consume`` or ``consume_batch`` is async, ``start`` and ``stop`` may be too, and all run on the event loop."""
@@ -24,7 +24,7 @@ class _Worker(ABC, Generic[P]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Accepts the arguments of Zulip's base class: ``threaded``, ``disable_timeout`` and ``worker_num``. If a
         later base class of the worker has an ``__init__``, that gets the arguments instead."""
-        if super(_Worker, type(self)).__init__ is not object.__init__:
+        if super(_HandlerClass, type(self)).__init__ is not object.__init__:
             super().__init__(*args, **kwargs)
         elif (number := _worker_num(*args, **kwargs)) is not None:  # None would hide the value of --worker_num
             vars(self)["worker_num"] = number
@@ -39,7 +39,7 @@ class _Worker(ABC, Generic[P]):
         return None
 
 
-class Worker(_Worker[P]):
+class Worker(_HandlerClass[P]):
     """Consumes one event at a time. Subclass ``Worker[Invite]``, where ``Invite`` is the payload's type, and write
     ``consume``.
 
@@ -61,7 +61,7 @@ class Worker(_Worker[P]):
         """
 
 
-class BatchWorker(_Worker[P]):
+class BatchWorker(_HandlerClass[P]):
     """Consumes many events at once. It has the ``start``, ``stop`` and ``queue_name`` of a ``Worker``."""
 
     @abstractmethod

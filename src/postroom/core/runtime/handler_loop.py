@@ -19,7 +19,7 @@ R = TypeVar("R")
 WAKE_INTERVAL: Final = 0.05
 """Seconds after which a waiting thread wakes up, because a time limit can interrupt it only then."""
 
-current_loop: ContextVar["WorkerLoop"] = ContextVar("postroom_loop")
+current_loop: ContextVar["HandlerLoop"] = ContextVar("postroom_loop")
 """It is set wherever workers, lifespans and functions of ``on_buried`` run."""
 awaiting: ContextVar["asyncio.AbstractEventLoop | None"] = ContextVar("postroom_awaiting", default=None)
 """The loop of the task that awaits ``adrain`` or a request. In a test, async workers run there."""
@@ -37,7 +37,7 @@ def awaited_here() -> Iterator[None]:
         awaiting.reset(token)
 
 
-class WorkerLoop:
+class HandlerLoop:
     """The one event loop of all async workers, middleware and lifespans in a process. It is ``running``, which
     another thread runs, or else a new one that gets a thread when it is first used."""
 

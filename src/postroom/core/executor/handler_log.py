@@ -22,11 +22,11 @@ Running = tuple[str, Sequence[str]]
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__)  # noqa: PTH120
 
 
-def log_to_stderr(style: LogStyle) -> "WorkerLog":
-    """Adds a ``WorkerLog`` to the root logger and returns it. Also makes stdout line-buffered, and patches
-    ``basicConfig`` to remove the handler. Call this before the application is imported, and ``WorkerLog.imported``
+def log_to_stderr(style: LogStyle) -> "HandlerLog":
+    """Adds a ``HandlerLog`` to the root logger and returns it. Also makes stdout line-buffered, and patches
+    ``basicConfig`` to remove the handler. Call this before the application is imported, and ``HandlerLog.imported``
     afterwards."""
-    log = WorkerLog(style)
+    log = HandlerLog(style)
     logging.root.addHandler(log)
     if isinstance(sys.stdout, io.TextIOWrapper):  # what a worker prints is there when it happens, not 8 kB later
         sys.stdout.reconfigure(line_buffering=True)
@@ -42,7 +42,7 @@ def log_to_stderr(style: LogStyle) -> "WorkerLog":
     return log
 
 
-class WorkerLog(logging.StreamHandler[Any]):
+class HandlerLog(logging.StreamHandler[Any]):
     """Writes the records that no handler of the application writes. Installed packages are logged from WARNING on,
     unless the application has set a level.
 
@@ -76,7 +76,7 @@ class WorkerLog(logging.StreamHandler[Any]):
             for logger in list(root.manager.loggerDict.values()):
                 if isinstance(logger, logging.Logger) and _writes(logger) and logger.level == logging.NOTSET:
                     logger.setLevel(logger.getEffectiveLevel())  # not ours, which follows
-            self._own_packages |= current().registry.worker_packages()
+            self._own_packages |= current().registry.handler_packages()
             self._sets_level = True
             root.setLevel(logging.INFO)
 
