@@ -11,7 +11,7 @@ import pytest
 from postroom import Schedules, cron, job
 from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.databases.dialect import Dialect
-from postroom.base.wire.codec import to_json
+from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.core.publish.publish import deliver
@@ -128,6 +128,20 @@ def test_a_transaction_is_seen_without_a_worker(anywhere, saas):
     assert saas.schedules.list("comm") == []
 
 
+@pytest.mark.medium
+def test_run_now_has_the_arguments_that_its_transaction_has_set(anywhere, saas):
+    if not broker().shows_events:
+        pytest.skip("this broker cannot show a waiting job")
+    saas.schedules.set("a", saas.report, {"customer": 1}, every="1d")
+    with saas.Session() as session:
+        saas.schedules.set("a", saas.report, {"customer": 2}, every="1d", connection=session)
+        during = saas.schedules.run_now("a")
+        session.rollback()
+        afterwards = saas.schedules.run_now("a")
+    bodies = [broker().find("report", job_id).message.body for job_id in (during, afterwards)]
+    assert [parse(body)["customer"] for body in bodies] == [2, 1]
+
+
 def test_a_page_reads_only_its_rows(postroom, schedules, digest, monkeypatch):
     store = ScheduleStore()
     for tenant, number in itertools.product(range(30), range(100)):
@@ -147,6 +161,7 @@ def test_a_page_reads_only_its_rows(postroom, schedules, digest, monkeypatch):
     plans, total = search_schedules(broker(), "T2/", 5)
     assert (len(plans), total, search_schedules(broker(), "%", 5)) == (5, 100, ([], 0))
     assert (has_schedule("digest", "t2/07"), has_schedule("other", "t2/07")) == (True, False)
+    assert [schedule.name for schedule in schedules.list(after=None, limit=1)] == ["t0/00"]
     assert len(rows) < 15
     assert len({schedule.name for schedule in schedules.list()}) == 3000
 

@@ -110,8 +110,15 @@ class Schedule(Struct, frozen=True):
         count, so a daily schedule always has a gap of a day."""
         if not self.cron:
             return self.seconds < seconds
+        times_of_day = self.cron.split()[:-3]
+        daily = Schedule(cron=" ".join([*times_of_day, "* * *"]))
+        if not daily._has_gap_before(now + timedelta(days=2), seconds, now):
+            return False  # Leaving out days only widens the gaps.
         horizon = now + timedelta(days=9 * 366)  # It includes two leap days.
-        times = islice(structs.replace(self, timezone="UTC")._times(now), MAX_COMPARED_TIMES)
+        return structs.replace(self, timezone="UTC")._has_gap_before(horizon, seconds, now)
+
+    def _has_gap_before(self, horizon: datetime, seconds: float, now: datetime) -> bool:
+        times = islice(self._times(now), MAX_COMPARED_TIMES)
         pairs = pairwise(takewhile(lambda time: time < horizon, times))
         return any((later - earlier).total_seconds() < seconds for earlier, later in pairs)
 

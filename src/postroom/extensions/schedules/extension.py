@@ -82,8 +82,8 @@ class RunTimeSchedules(Extension):
         return run_now(name)
 
 
-def run_now(name: str) -> str:
-    schedule = ScheduleStore().get(name)
+def run_now(name: str, uncommitted: StoredSchedule | None = None) -> str:
+    schedule = uncommitted or ScheduleStore().get(name)
     if schedule is None:
         raise PostroomError(f"there is no schedule {name!r}: set it first, and commit if that is in a transaction")
     message = message_for(schedule, new_id())

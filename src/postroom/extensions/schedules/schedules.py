@@ -29,6 +29,7 @@ from .changes import ScheduleEvent, StoredSchedule
 from .extension import RunTimeSchedules, run_now
 from .handler import consume, message_for
 from .store import ScheduleStore
+from .uncommitted import remember, uncommitted_schedule
 
 MAX_NAME_LENGTH: Final = 80
 MAX_PREVIEW_COUNT: Final = 100
@@ -42,7 +43,8 @@ class ScheduleInfo(ResponseStruct, frozen=True):
     Attributes:
         name: Its name.
         job: The name of its job or flow.
-        arguments: The arguments, as JSON data in which secrets are masked.
+        arguments: The arguments, as JSON data in which secrets are masked. For a flow with one parameter, it is
+            that argument.
         every: Its interval, or its cron expression and time zone, as a text for people.
         next: When it is due, in UTC. None while it is paused.
         latest: The time for which its job was last enqueued, or None.
@@ -137,7 +139,7 @@ class Schedules:
     ) -> None:
         """Does what ``set`` does, from async code."""
         event = _set_event(name, job, arguments, self._times(every, missed), paused)
-        await aqueue_json_publish(SCHEDULES, event, connection=connection)
+        remember(event, await aqueue_json_publish(SCHEDULES, event, connection=connection))
 
     @joins_at_call
     async def apause(self, name: str, *, connection: Any = None) -> None:
@@ -155,15 +157,16 @@ class Schedules:
         await aqueue_json_publish(SCHEDULES, ScheduleEvent("delete", _checked(name)), connection=connection)
 
     def run_now(self, name: str) -> str:
-        """Enqueues a schedule's job once more, outside any transaction, and returns its id."""
+        """Enqueues a schedule's job once more, and returns its id. The job does not wait for a commit, but has the
+        arguments that the caller's transaction has set."""
         refuse_on_a_loop("schedules.run_now", "arun_now")
-        return run_now(_checked(name))
+        return run_now(name, uncommitted_schedule(_checked(name)))
 
     async def arun_now(self, name: str) -> str:
         """Does what ``run_now`` does, from async code."""
         import asyncio
 
-        return await asyncio.to_thread(self.run_now, name)
+        return await asyncio.to_thread(run_now, name, uncommitted_schedule(_checked(name)))
 
     def get(self, name: str) -> ScheduleInfo | None:
         """Returns the schedule with this name, or None."""
@@ -187,13 +190,15 @@ class Schedules:
             raise PostroomError(f"preview(count={count!r}): give 1 to {MAX_PREVIEW_COUNT}")
         return self._times(every, "latest").upcoming(datetime.now(UTC), count)
 
-    async def alist(self, prefix: str = "", *, after: str = "", limit: int | None = None) -> list[ScheduleInfo]:
+    async def alist(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> list[ScheduleInfo]:
         """Does what ``list`` does, from async code."""
         import asyncio
 
         return await asyncio.to_thread(self.list, prefix, after=after, limit=limit)
 
-    def list(self, prefix: str = "", *, after: str = "", limit: int | None = None) -> list[ScheduleInfo]:
+    def list(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[ScheduleInfo]:
         """Returns the schedules whose names begin with ``prefix``, ordered by name.
 
         Args:
@@ -203,7 +208,7 @@ class Schedules:
         refuse_on_a_loop("schedules.list", "alist")
         if limit is not None and limit < 1:
             raise PostroomError(f"list(limit={limit!r}): give at least 1, or None for all schedules")
-        found = ScheduleStore().page(prefix and _checked(prefix), after and _checked(after), limit)
+        found = ScheduleStore().page(prefix and _checked(prefix), _checked(after) if after else "", limit)
         return [_info(schedule) for schedule in found]
 
     def _times(self, every: Every, missed: Missed) -> Schedule:
@@ -227,7 +232,7 @@ def _interval(min_interval: str | float | timedelta) -> Schedule:
 
 def _publish(event: ScheduleEvent, connection: Any) -> None:
     refuse_async(f"schedules.{event.action}", f"a{event.action}", connection)
-    queue_json_publish(SCHEDULES, event, connection=connection)
+    remember(event, queue_json_publish(SCHEDULES, event, connection=connection))
 
 
 def _checked(name: str) -> str:
