@@ -29,8 +29,12 @@ METHODS_FROM = {
 MEMBERS = {"Queue": (), "PostroomFixture": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)}
 """The members to show, for the classes whose others are internal or documented elsewhere."""
 
+OVERLOADED = ("status", "astatus", "cancel", "acancel", "output", "result", "aresult")
+"""The methods of ``Job`` that have only overloads, which Griffe omits."""
+
 ALIASES = {
     "Duration": "float | timedelta",
+    "EventStatus": "JobStatus",
     "JobState": "str",
     "QueueLike": "Queue | Job | str",
     "Pause": "float | timedelta | datetime",
@@ -76,7 +80,7 @@ class Copier:
         if "Args:" in copy.docstring.value:
             copy.set_member("__init__", constructor)
         owners = [self.package[each] for each in METHODS_FROM.get(name, ())] or [source]
-        declared = {*source.all_members, "result", "aresult"}  # Griffe omits methods that have only overloads
+        declared = {*source.all_members, *OVERLOADED}
         for owner in owners:
             for key, member in (owner.members | owner.inherited_members).items():
                 if key in MEMBERS.get(name, declared) and not key.startswith("_") and member.docstring:

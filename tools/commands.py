@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from postroom.cli.main import add_common_arguments, verb_module
-from postroom.cli.verbs import VERBS
+from postroom.cli.verbs import GROUPS
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "commands.md"
 
@@ -31,14 +31,6 @@ queue, and a job's own queue has the job's name.
 
 `--app shop` imports `shop` with its `jobs`, `tasks`, `queues` and `workers`. `--app shop:create_app` also calls that
 factory, and `--app django` is the project of `DJANGO_SETTINGS_MODULE`."""
-
-# Each subcommand is in the last group, unless another lists it.
-GROUPS = {
-    "Start processes": ["worker", "process_queue", "run", "relay", "live", "dashboard"],
-    "Inspect jobs": ["queues", "running", "search", "event", "flows", "peek", "schedule", "audit"],
-    "Change jobs": ["publish", "retry", "cancel", "stop", "dead", "pause", "resume", "purge_queue", "erase", "move"],
-}
-GROUPS["Set up and monitor"] = [verb for verb in VERBS if not any(verb in verbs for verbs in GROUPS.values())]
 
 # The flags that mean the same in every subcommand that has them.
 SHARED = {

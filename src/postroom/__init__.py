@@ -9,6 +9,7 @@ from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Tick, cron
 from postroom.base.settings import DJANGO
 from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, ShuttingDown, TimeLimitReached
+from postroom.base.signals import EventCancelled as JobCancelled
 from postroom.base.version import VERSION as _VERSION
 from postroom.base.wire.encryption import read_keys_from as _read_keys_from
 from postroom.base.wire.event import Event, Progress
@@ -39,11 +40,13 @@ if TYPE_CHECKING:
     from postroom.core.queues.lifespan import lifespan
     from postroom.core.queues.middleware import around_consume, around_publish
     from postroom.extensions.event_status import EventStatus, aevent_status, event_status
+    from postroom.extensions.event_status import EventStatus as JobStatus
     from postroom.extensions.flow import flow
     from postroom.extensions.flows.calling import idempotency_key
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.jobs.decorator import Job, job
+    from postroom.extensions.jobs.running_job import RunningJob, current_job
     from postroom.extensions.output.writer import write_output
     from postroom.extensions.output_reader import Chunk
     from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
@@ -65,6 +68,8 @@ __all__ = [
     "FoundJob",
     "FoundJobs",
     "Job",
+    "JobCancelled",
+    "JobStatus",
     "NeedsNewerCode",
     "Progress",
     "Queue",
@@ -72,6 +77,7 @@ __all__ = [
     "Retry",
     "RetryRule",
     "Run",
+    "RunningJob",
     "ScheduleInfo",
     "Schedules",
     "Secret",
@@ -96,6 +102,7 @@ __all__ = [
     "cron",
     "current_event",
     "current_events",
+    "current_job",
     "event_status",
     "find_jobs",
     "flow",
@@ -141,12 +148,13 @@ start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, 
 _read_keys_from(lambda: current().configuration.encryption_keys())
 
 _LATE = {
-    "extensions.event_status": ("EventStatus", "aevent_status", "event_status"),
+    "extensions.event_status": ("EventStatus", "JobStatus", "aevent_status", "event_status"),
     "extensions.flow": ("flow",),
     "extensions.flows.calling": ("idempotency_key",),
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
     "extensions.jobs.decorator": ("Job", "job"),
+    "extensions.jobs.running_job": ("RunningJob", "current_job"),
     "extensions.output_reader": ("Chunk",),
     "extensions.output.writer": ("write_output",),
     "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),

@@ -48,6 +48,15 @@ def test_help_names_every_verb() -> None:
         assert (verb_module(name).__doc__ or "").strip()
 
 
+def test_help_shows_the_verbs_in_groups(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    groups = {text.splitlines()[0]: text for text in capsys.readouterr().out.split("\n\n")}
+    assert "\n  worker " in groups["Start processes:"]
+    assert "\n  job " in groups["Inspect jobs:"]
+    assert "\n  cancel " in groups["Change jobs:"]
+    assert "\n  doctor " in groups["Set up and monitor:"]
+
+
 def test_help_explains_a_state(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["help", "stuck"]) == 0
     explained = capsys.readouterr().out

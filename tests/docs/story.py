@@ -35,6 +35,7 @@ _LOOKS = (
     "postroom search ada",
     "postroom doctor",
     "postroom event",
+    "postroom job",
     "postroom queues",
     "postroom schedule --app",
     "postroom dead list",

@@ -3,7 +3,7 @@
 import asyncio
 from typing import assert_type
 
-from postroom import EventStatus, Job, event_status, job
+from postroom import EventStatus, Job, JobStatus, RunningJob, current_job, event_status, job
 
 
 @job
@@ -46,9 +46,14 @@ async def results(event_id: str) -> None:
     assert_type(await asyncio.create_task(export.aresult(event_id)), int)
     assert_type(export.status(event_id), EventStatus)
     assert_type(await export.acancel(event_id, running=True), bool | None)
+    assert_type(export.status(job_id=event_id), JobStatus)
+    assert_type(export.result(event_id=event_id), int)
+    assert_type(current_job(), RunningJob)
+    send_invite.with_options(job_id="invite-7").enqueue(7)
     declared: Job[..., bool] = send_invite
     print(declared, event_status(export, event_id))
 
     send_invite.result(7)  # refused
+    send_invite.with_options(job_id=7)  # refused
     send_invite.result(event_id, timeout="soon")  # refused
     export.result(event_id).upper()  # refused

@@ -1,6 +1,6 @@
 """``postroom VERB``: finds the subcommand's module, parses its arguments, runs it, and prints errors as one line.
 
-A subcommand (verb) is an entry of ``VERBS`` and a module ``postroom.cli.VERB``. The module's docstring is its help
+A subcommand (verb) is an entry of ``GROUPS`` and a module ``postroom.cli.VERB``. The module's docstring is its help
 text. It defines ``add_arguments(parser)``, and ``run(args)``, which returns the exit status, or None for 0. Only the
 chosen module is imported, so that commands start fast.
 """
@@ -21,7 +21,7 @@ from postroom.base.url import is_text, masked
 from postroom.errors import PostroomError, did_you_mean
 
 from .errors import UsageError
-from .verbs import VERBS, typed
+from .verbs import GROUPS, VERBS, typed
 
 
 def main(argv: list[str] | None = None, **provided: object) -> int:
@@ -98,7 +98,7 @@ def add_common_arguments(parser: Any) -> None:
     parser.add_argument(
         "--app",
         metavar="MODULE",
-        help="the application: the module to import for its queues, workers and settings (or set POSTROOM_APP)",
+        help="the application: the module to import for its jobs, queues and settings (or set POSTROOM_APP)",
     )
     add_broker_argument(parser)
 
@@ -148,7 +148,11 @@ def _escaped(error: UnicodeError) -> tuple[str, int]:
 
 
 def _help() -> str:
-    verbs = "\n".join(f"  {name:15}{help}" for name, help in VERBS.items())
+    sections = []
+    for heading, group in GROUPS.items():
+        lines = [f"  {name:15}{summary}" for name, summary in group.items()]
+        sections.append("\n".join([f"{heading}:", *lines]))
+    verbs = "\n\n".join(sections)
     return f"""usage: postroom SUBCOMMAND [--app MODULE] [--broker URL] …
 
 Runs background jobs and durable workflows.

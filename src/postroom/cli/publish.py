@@ -43,6 +43,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("--delay", metavar="SECONDS", type=float, default=0.0, help="the job is due after this time")
     parser.add_argument("--urgent", action="store_true", help="the job overtakes waiting jobs that are not urgent")
     parser.add_argument(
+        "--job-id",
         "--event-id",
         metavar="ID",
         help="the job's id, so that you can enqueue the same job again; needs the payload on the command line",
@@ -70,13 +71,13 @@ def run(args: Any) -> None:
                 f"that is not JSON: {error}. It was {args.json[:80]!r}; quote it for the shell"
             ) from error
         event = publish_json(
-            declared, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.event_id)
+            declared, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.job_id)
         )
         show(event)
         record(broker, args, "publish", declared.name, f"published {event} to {declared.name}")
         return
-    if args.event_id is not None:
-        raise UsageError("--event-id is for one job, with its JSON on the command line")
+    if args.job_id is not None:
+        raise UsageError("--job-id is for one job, with its JSON on the command line")
     if sys.stdin.isatty():
         show(f"type jobs for {declared.name}, one line of JSON each; Ctrl-D ends", file=sys.stderr)
     published = 0

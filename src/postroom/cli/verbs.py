@@ -5,38 +5,50 @@ import re
 from postroom.base.settings import DJANGO
 from postroom.core.runtime.runtime import current
 
-VERBS = {
-    "worker": "run jobs until SIGTERM, as many at a time as this machine can",
-    "process_queue": "the same with Zulip's defaults: one job of each queue at a time",
-    "run": "run a worker for all queues, together with the other programs of the settings",
-    "relay": "send the jobs that wait in the outbox to the broker",
-    "live": "serve live events to browsers",
-    "publish": "enqueue one job, or a job for each line of standard input",
-    "purge_queue": "delete the jobs that wait in a queue, or its dead letters",
-    "queues": "show all queues: how many jobs wait, run or failed",
-    "running": "show which jobs each worker is running now, and for how long",
-    "search": "find jobs by an id, an order or a customer, and retry, cancel or drop them",
-    "event": "show one job: its arguments, its attempts, and the jobs around it",
-    "flows": "show the flows that have not ended, and the steps of one",
-    "stop": "stop a running job, and keep it as a dead letter",
-    "dashboard": "show and repair all queues in the browser; for applications without Django",
-    "metrics": "print or serve all metrics for Prometheus",
-    "peek": "show waiting jobs without running them",
-    "retry": "run retrying or scheduled jobs now",
-    "cancel": "cancel jobs that have not started",
-    "dead": "list, show, requeue or drop dead letters",
-    "erase": "erase a person's data from all queues, the history and the results",
-    "move": "move the jobs of another broker into this one",
-    "schedule": "list the periodic jobs, or enqueue one now",
-    "pause": "stop starting the jobs of a queue on all machines",
-    "resume": "resume a paused queue",
-    "audit": "show who has changed what, when and why",
-    "declare": "create the queues in the broker",
-    "sql": "print the SQL that creates the tables, for a role that may not",
-    "deploy": "print the files for supervisord, systemd, Kubernetes, cron, Nagios or Prometheus",
-    "check": "check workers, queues or the outbox, as a Nagios plugin",
-    "doctor": "find what is wrong with your set-up, and say how to fix it",
+GROUPS = {
+    "Start processes": {
+        "worker": "run jobs until SIGTERM, as many at a time as this machine can",
+        "process_queue": "the same with Zulip's defaults: one job of each queue at a time",
+        "run": "run a worker for all queues, together with the other programs of the settings",
+        "relay": "send the jobs that wait in the outbox to the broker",
+        "live": "serve live events to browsers",
+        "dashboard": "show and repair all queues in the browser; for applications without Django",
+    },
+    "Inspect jobs": {
+        "queues": "show all queues: how many jobs wait, run or failed",
+        "running": "show which jobs each worker is running now, and for how long",
+        "search": "find jobs by an id, an order or a customer, and retry, cancel or drop them",
+        "job": "show one job: its arguments, its attempts, and the jobs around it",
+        "event": "the same as job",
+        "flows": "show the flows that have not ended, and the steps of one",
+        "peek": "show waiting jobs without running them",
+        "schedule": "list the periodic jobs, or enqueue one now",
+        "audit": "show who has changed what, when and why",
+    },
+    "Change jobs": {
+        "publish": "enqueue one job, or a job for each line of standard input",
+        "retry": "run retrying or scheduled jobs now",
+        "cancel": "cancel jobs that have not started",
+        "stop": "stop a running job, and keep it as a dead letter",
+        "dead": "list, show, requeue or drop dead letters",
+        "pause": "stop starting the jobs of a queue on all machines",
+        "resume": "resume a paused queue",
+        "purge_queue": "delete the jobs that wait in a queue, or its dead letters",
+        "erase": "erase a person's data from all queues, the history and the results",
+        "move": "move the jobs of another broker into this one",
+    },
+    "Set up and monitor": {
+        "doctor": "find what is wrong with your set-up, and say how to fix it",
+        "check": "check workers, queues or the outbox, as a Nagios plugin",
+        "metrics": "print or serve all metrics for Prometheus",
+        "declare": "create the queues in the broker",
+        "sql": "print the SQL that creates the tables, for a role that may not",
+        "deploy": "print the files for supervisord, systemd, Kubernetes, cron, Nagios or Prometheus",
+    },
 }
+"""The subcommands with their summaries, under the headings of ``postroom --help``."""
+
+VERBS = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 
 # Not in a path or after -m, not where manage.py is there already, and not where Django has another command.
 _COMMAND = re.compile(

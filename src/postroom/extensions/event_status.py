@@ -58,8 +58,11 @@ class EventStatus(ResponseStruct, frozen=True):
             structs.force_setattr(self, "outcome", "succeeded" if self.state == "done" else "failed")
 
 
+JobStatus = EventStatus
+
+
 def event_status(queue: QueueLike, event_id: str) -> EventStatus:
-    """Returns an ``EventStatus``, which says where an event is, how far it is, and what became of it.
+    """Returns a ``JobStatus``, which says where a job is, how far it is, and what became of it.
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.

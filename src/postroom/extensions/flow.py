@@ -218,7 +218,7 @@ def _check(given: DeclareFlow, target: Any) -> None:
     if has_keyed_queue or given.order_by or given.unique_by:
         raise DeclarationError(
             f"flow {name} cannot have order_by or unique_by, because its event comes again each time that it "
-            "resumes. To start only one flow for a key, enqueue it with with_options(event_id=…)"
+            "resumes. To start only one flow for a key, enqueue it with with_options(job_id=…)"
         )
     if _is_async(target) and not inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is Run:
         raise DeclarationError(

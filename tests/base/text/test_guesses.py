@@ -38,7 +38,7 @@ pytestmark = pytest.mark.usefixtures("own_registry")
         ("job(rate_limit_key='github')(plain)", "@job(queue=Queue(…, rate=…))"),
         ("job(group='github')(plain)", "@job(queue=Queue(…, rate=…))"),
         ("job(queue_name='github')(plain)", "@job(queue=…)"),
-        ("job(bind=True, priority=1)(plain)", "current_event() in the function. It has no option 'priority': write"),
+        ("job(bind=True, priority=1)(plain)", "current_job() in the function. It has no option 'priority': write"),
         ("job(result_ttl=60)(plain)", "did you mean 'keep_results'?"),
         ("flow(retries=3)", "did you mean 'max_attempts', which counts the first attempt too?"),
         ("add.enqueue(7, session=None)", "for session=, write with_options(connection=…)"),

@@ -162,7 +162,11 @@ def test_all_options_of_the_underlying_functions_are_known():
         parameters = inspect.signature(function).parameters.values()
         return {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
 
-    assert set(EnqueueOptions.__annotations__) == set(PublishOptions.__struct_fields__) == options(queue_json_publish)
+    assert (
+        set(EnqueueOptions.__annotations__)
+        == {*PublishOptions.__struct_fields__, "job_id"}
+        == options(queue_json_publish)
+    )
     of_batches = {"batch_size", "batch_seconds"}
     assert (
         set(JobOptions.__annotations__) - {"queue"} == (options(Queue.__init__) | options(assign_queue)) - of_batches

@@ -32,7 +32,7 @@ METHODS: Final = _by_guess(
         "{job}(…), which runs it in this process": "apply call acall call_local",
         "run.step({job}, …) in a @flow": "s si signature",
         "raise postroom.Retry(after=…) in {job}": "retry",
-        "current_event().progress(…) in {job}": "update_state",
+        "current_job().progress(…) in {job}": "update_state",
         "@job(every=…) above {job}": "schedule_by_cron",
     }
 )
@@ -45,7 +45,7 @@ OPTIONS: Final = _by_guess(
         "with_options(expires=…)": "expires ttl max_age",
         "with_options(urgent=True)": "urgent at_front",
         "with_options(priority=…)": "priority",
-        "with_options(event_id=…)": "event_id task_id job_id",
+        "with_options(job_id=…)": "event_id task_id job_id",
         "with_options(connection=…)": "connection session db db_session conn transaction",
         "with_options(headers=…)": "headers meta labels",
         "@job(max_attempts=…)": "max_attempts retry retries max_retries max_tries attempts retry_on_error",
@@ -64,7 +64,7 @@ OPTIONS: Final = _by_guess(
         "@job(queue=Queue(…, rate=…)) to share a rate, or limit_by= for a rate per key": (
             "rate_limit_key rate_key rate_limit_group rate_group rate_limiter limiter shared_rate group bucket"
         ),
-        "current_event() in the function": "bind context pass_context takes_context",
+        "current_job() in the function": "bind context pass_context takes_context",
         "enqueue(1, b=2), with the function's own arguments": "args kwargs",
         "nothing instead, because that is the default": "acks_late retry_jitter enqueue_on_commit",
     }
@@ -81,7 +81,7 @@ NAMES: Final = _by_guess(
         "await my_job.aresult(id)": "aget_result aresult",
         "my_job.status(id)": "get_status status get_job",
         "my_job.cancel(id)": "revoke cancel cancel_job",
-        "current_event()": "current_task current_job get_current_job",
+        "current_job()": "current_task get_current_job",
         "a @flow, whose run.step(…) calls each function": "chain group chord pipeline",
         "@job, which needs no application object, and configure(broker=…)": "Postroom Celery Huey App Broker",
         "from postroom.errors import JobFailed": "JobFailed",
@@ -100,7 +100,7 @@ COMMANDS: Final = _by_guess(
         "postroom purge_queue": "purge empty flush",
         "postroom publish": "call enqueue defer send",
         "postroom cancel": "revoke",
-        "postroom event": "result",
+        "postroom job": "result",
         "postroom dead requeue": "requeue",
         "postroom pause": "suspend",
     }

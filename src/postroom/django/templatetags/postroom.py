@@ -48,6 +48,13 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     )
 
 
+@register.simple_tag(takes_context=True)
+def job_progress(context: dict[str, Any], job: Queue[Any] | str, job_id: str) -> SafeString:
+    """Renders a job's progress like ``event_progress``."""
+    _request(context, "job_progress")
+    return event_progress(context, job, job_id)
+
+
 def _request(context: dict[str, Any], tag: str) -> Any:
     request = context.get("request")
     if not hasattr(request, "live_since"):

@@ -13,6 +13,7 @@ from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import PublishOptions, asend, in_callers_transaction, refuse_async, send
 from postroom.extensions.calls.definition import JobDefinition
+from postroom.extensions.former_names import given_twice
 
 from .observer import Observer
 
@@ -20,7 +21,7 @@ P = ParamSpec("P")
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """The fields of ``PublishOptions``, for type checkers."""
+    """The fields of ``PublishOptions``, and ``job_id`` for its ``event_id``, for type checkers."""
 
     delay: float | timedelta
     at: datetime | None
@@ -29,6 +30,7 @@ class EnqueueOptions(TypedDict, total=False):
     priority: int | None
     timeout: float | timedelta | None
     hard_timeout: float | timedelta | None
+    job_id: str | None
     event_id: str | None
     name: str | None
     headers: Mapping[str, Header] | None
@@ -101,15 +103,21 @@ class Enqueuer(Generic[P]):
         """Returns an object whose ``enqueue``, ``enqueue_many`` and their async forms publish with these options, as
         in ``send_invite.with_options(delay=60).enqueue(7)``.
 
-        ``enqueue_many`` refuses ``event_id``, and a job on a shared queue refuses another ``name`` than its own.
+        ``enqueue_many`` refuses ``job_id``, and a job on a shared queue refuses another ``name`` than its own.
 
         Other Parameters:
+            job_id: The job's id, by default a new ULID.
             **options: ``queue_json_publish`` describes ``delay``, ``at``, ``expires``, ``urgent``, ``priority``,
                 ``timeout``, ``hard_timeout``, ``event_id``, ``name``, ``headers``, ``outbox``, ``using`` and
                 ``connection``.
         """
         check_names(f"job {self._name!r}: with_options", options, EnqueueOptions, PostroomError)
-        return Enqueuer(self._definition, structs.replace(self._options, **options))
+        changes: dict[str, Any] = dict(options)
+        if "job_id" in changes:
+            if "event_id" in changes:
+                raise given_twice(f"job {self._name!r}: with_options", "job_id")
+            changes["event_id"] = changes.pop("job_id")
+        return Enqueuer(self._definition, structs.replace(self._options, **changes))
 
     if not TYPE_CHECKING:  # a type checker would accept every name
 
@@ -128,7 +136,7 @@ class Enqueuer(Generic[P]):
         if not isinstance(calls, Iterable) or isinstance(calls, str | Mapping):
             raise WrongPayload(f"{self._name}.enqueue_many takes a list of calls, not {calls!r:.80}")
         if self._options.event_id is not None:
-            raise PostroomError(f"{self._name}.enqueue_many gives each job an id of its own: leave out event_id=")
+            raise PostroomError(f"{self._name}.enqueue_many gives each job an id of its own: leave out job_id=")
         return self._definition.messages(calls, self._options)
 
     def _refuse_using(self) -> None:

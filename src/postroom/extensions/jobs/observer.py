@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.extend import Route, acancel_event, cancel_event, joins_at_call, refuse_async
+from postroom.extensions.former_names import accepts_event_id
 
 if TYPE_CHECKING:
     from postroom.extensions.event_status import EventStatus
@@ -19,25 +20,54 @@ RESULT_TIMEOUT: Final = 30.0
 
 
 class Observed(Protocol[R_co]):
-    """The methods of ``Observer`` on a function that returns ``R_co``."""
-
-    def status(self, event_id: str) -> "EventStatus": ...
-    async def astatus(self, event_id: str) -> "EventStatus": ...
-    def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
-    async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
-    def output(self, event_id: str, after: str | None = None) -> "Output": ...
+    """The methods of ``Observer`` on a function that returns ``R_co``. Each also takes its id as ``event_id``."""
 
     @overload
-    def result(self: "Observed[Coroutine[Any, Any, T]]", event_id: str, timeout: float | timedelta = ...) -> T: ...
+    def status(self, job_id: str) -> "EventStatus": ...
     @overload
-    def result(self, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
+    def status(self, *, event_id: str) -> "EventStatus": ...
+
+    @overload
+    async def astatus(self, job_id: str) -> "EventStatus": ...
+    @overload
+    async def astatus(self, *, event_id: str) -> "EventStatus": ...
+
+    @overload
+    def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
+    @overload
+    def cancel(self, *, event_id: str, running: bool = False, connection: Any = None) -> bool | None: ...
+
+    @overload
+    async def acancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
+    @overload
+    async def acancel(self, *, event_id: str, running: bool = False, connection: Any = None) -> bool | None: ...
+
+    @overload
+    def output(self, job_id: str, after: str | None = None) -> "Output": ...
+    @overload
+    def output(self, *, event_id: str, after: str | None = None) -> "Output": ...
+
+    @overload
+    def result(self: "Observed[Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...) -> T: ...
+    @overload
+    def result(self: "Observed[Coroutine[Any, Any, T]]", *, event_id: str, timeout: float | timedelta = ...) -> T: ...
+    @overload
+    def result(self, job_id: str, timeout: float | timedelta = ...) -> R_co: ...
+    @overload
+    def result(self, *, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
 
     @overload
     async def aresult(
-        self: "Observed[Coroutine[Any, Any, T]]", event_id: str, timeout: float | timedelta = ...
+        self: "Observed[Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...
     ) -> T: ...
     @overload
-    async def aresult(self, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
+    async def aresult(
+        self: "Observed[Coroutine[Any, Any, T]]", *, event_id: str, timeout: float | timedelta = ...
+    ) -> T: ...
+    @overload
+    async def aresult(self, job_id: str, timeout: float | timedelta = ...) -> R_co: ...
+    @overload
+    async def aresult(self, *, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
 
 
 class Observer:
@@ -49,36 +79,55 @@ class Observer:
         self._function = function
         self._name = function.__name__
 
-    def status(self, event_id: str) -> "EventStatus":
-        """Returns where the job is, and what became of it, as ``event_status`` does."""
+    @accepts_event_id
+    def status(self, job_id: str) -> "EventStatus":
+        """Returns a ``JobStatus``, which says where the job is, how far it is, and what became of it.
+
+        Args:
+            job_id: The id that ``enqueue`` has returned.
+        """
         from postroom.extensions.event_status import event_status
 
         refuse_on_a_loop(f"{self._name}.status", "astatus")
-        return event_status(self._route, event_id)
+        return event_status(self._route, job_id)
 
-    async def astatus(self, event_id: str) -> "EventStatus":
+    @accepts_event_id
+    async def astatus(self, job_id: str) -> "EventStatus":
         """Returns the status like ``status``, from async code."""
         from postroom.extensions.event_status import aevent_status
 
-        return await aevent_status(self._route, event_id)
+        return await aevent_status(self._route, job_id)
 
-    def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
-        """Cancels the job, as ``cancel_event`` does."""
+    @accepts_event_id
+    def cancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
+        """Cancels the job, as ``cancel_event`` does.
+
+        Args:
+            job_id: The id that ``enqueue`` has returned.
+            running: Also cancels a running job: ``JobCancelled`` is raised in it, and it is not retried.
+            connection: The transaction to join, as for ``with_options``.
+
+        Returns:
+            True if the job is cancelled, False if it has run, keeps running or does not exist, and None if the outcome
+            is not known yet.
+        """
         refuse_async(f"{self._name}.cancel", "acancel", connection)
-        return cancel_event(self._route, event_id, running=running, connection=connection)
+        return cancel_event(self._route, job_id, running=running, connection=connection)
 
     @joins_at_call
-    async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
+    @accepts_event_id
+    async def acancel(self, job_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
         """Cancels like ``cancel``, from async code."""
-        return await acancel_event(self._route, event_id, running=running, connection=connection)
+        return await acancel_event(self._route, job_id, running=running, connection=connection)
 
-    def output(self, event_id: str, after: str | None = None) -> "Output":
+    @accepts_event_id
+    def output(self, job_id: str, after: str | None = None) -> "Output":
         """Returns what the job passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
         loop waits for new chunks, and ends when the job has succeeded. In a test with ``postroom.testing``, it
         runs the workers instead of waiting.
 
         Args:
-            event_id: The id that ``enqueue`` has returned.
+            job_id: The id that ``enqueue`` has returned.
             after: The ``position`` of the last chunk that you have. Without it, the output is read from its start.
 
         Raises:
@@ -89,16 +138,17 @@ class Observer:
         """
         from postroom.extensions.output_reader import Output
 
-        return Output(self._route, self._function, event_id, after)
+        return Output(self._route, self._function, job_id, after)
 
-    def result(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
+    @accepts_event_id
+    def result(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits until the job has ended, also through its retries. Returns what the function has returned, as the
         type of its return annotation. In a test with ``postroom.testing``, it runs the workers instead of waiting.
 
         It polls one row at growing intervals, from 20 ms to 1 s.
 
         Args:
-            event_id: The id that ``enqueue`` has returned.
+            job_id: The id that ``enqueue`` has returned.
             timeout: How long to wait.
 
         Raises:
@@ -112,12 +162,13 @@ class Observer:
         from postroom.extensions.result_wait import ResultWait
 
         refuse_on_a_loop(f"{self._name}.result", "aresult")
-        return ResultWait(self._route, self._function, event_id, timeout).wait()
+        return ResultWait(self._route, self._function, job_id, timeout).wait()
 
     @joins_at_call
-    async def aresult(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
+    @accepts_event_id
+    async def aresult(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits like ``result``, but occupies no thread between its queries. Cancel it to stop waiting, which does
         not cancel the job."""
         from postroom.extensions.result_wait import ResultWait
 
-        return await ResultWait(self._route, self._function, event_id, timeout).wait_async()
+        return await ResultWait(self._route, self._function, job_id, timeout).wait_async()
