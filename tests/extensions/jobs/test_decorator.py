@@ -163,8 +163,8 @@ def test_all_options_of_the_underlying_functions_are_known():
         return {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
 
     assert (
-        set(EnqueueOptions.__annotations__)
-        == {*PublishOptions.__struct_fields__, "job_id"}
+        set(EnqueueOptions.__annotations__) - {"job_id"}
+        == set(PublishOptions.__struct_fields__)
         == options(queue_json_publish)
     )
     of_batches = {"batch_size", "batch_seconds"}

@@ -108,8 +108,8 @@ class Observer:
             connection: The transaction to join, as for ``with_options``.
 
         Returns:
-            True if the job is cancelled, False if it has run, keeps running or does not exist, and None if the outcome
-            is not known yet.
+            True if the job is cancelled, False if it has run, keeps running or does not exist, and None if the
+            outcome is not known yet.
         """
         refuse_async(f"{self._name}.cancel", "acancel", connection)
         return cancel_event(self._route, job_id, running=running, connection=connection)
