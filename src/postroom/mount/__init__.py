@@ -1,5 +1,8 @@
 """Mounts the dashboard and live events in an application of FastAPI, Starlette or Flask, or in any other WSGI or ASGI
-application. Nothing is imported or started before the first request."""
+application. Nothing is imported or started before the first request.
+
+A *route* is a path that this package adds to an application, and a *visitor* is a user of the mounted dashboard.
+"""
 
 import inspect
 from collections.abc import Callable, Sequence

@@ -1,4 +1,8 @@
-"""The bundled processors, each a Django app. Like any application, they use only Postroom's public interface."""
+"""The bundled processors, each a Django app. Like any application, they use only Postroom's public interface.
+
+A processor with tables has a module ``keep``. Its ``expired()`` only names the rows that a chore then deletes, and
+its ``erase(value, delete)`` lets ``postroom erase`` reach them.
+"""
 
 from importlib import import_module
 from typing import Any

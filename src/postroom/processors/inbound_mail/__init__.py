@@ -4,4 +4,4 @@
 that the setting ``INBOUND_MAIL`` names for the object's model, with the object and the mail.
 
 ``accept`` publishes an incoming mail, ``mime``, ``charsets`` and ``html`` parse it, and ``replies`` separates the
-sender's own text from quotes and signatures."""
+sender's own text from quotes and signatures. ``boilerplate`` recognizes an addition, and ``additions`` removes it."""
