@@ -128,7 +128,7 @@ class Night:
     def faults(self, short: bool) -> list[Fault]:
         quick = [
             Fault("slow database", ("queues", "--burst", "1,3"), "to clear", 20, self.slow_database()),
-            Fault("worker stopped", ("consumers",), "nobody consumes it", 10, self.stopped()),
+            Fault("worker stopped", ("consumers",), "no worker serves it", 10, self.stopped()),
             Fault("poison flood", ("queues",), "dead letters", 10, self.poison()),
             Fault("paused and forgotten", ("consumers",), "it is paused", 10, self.paused()),
         ]

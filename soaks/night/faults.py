@@ -60,7 +60,7 @@ def failing_share(shop: Shop) -> Iterator[Expected]:
 def more_events(shop: Shop) -> Iterator[Expected]:
     """Customers upload three times as many pictures as the worker can resize."""
     with shop.condition("uploads surge"):
-        yield Expected("thumbnails", "backlog", "more events", wrong="slower")
+        yield Expected("thumbnails", "backlog", "more jobs", wrong="slower")
     shop.broker.purge("thumbnails")
 
 
@@ -68,7 +68,7 @@ def more_events(shop: Shop) -> Iterator[Expected]:
 def slower_events(shop: Shop) -> Iterator[Expected]:
     """The tax service takes two seconds for each invoice."""
     with shop.condition("tax service is slow"):
-        yield Expected("invoices", "backlog", "slower", wrong="more events")
+        yield Expected("invoices", "backlog", "slower", wrong="more jobs")
 
 
 @fault
@@ -83,7 +83,7 @@ def flooding_key(shop: Shop) -> Iterator[Expected]:
 def late_schedule(shop: Shop) -> Iterator[Expected]:
     """The periodic stock count hangs, because the warehouse does not answer."""
     with shop.condition("warehouse hangs"):
-        yield Expected("stock", "schedule-late", "late, because its worker is busy or hangs")
+        yield Expected("stock", "schedule-late", "late, because its function is busy or hangs")
 
 
 @fault
@@ -113,7 +113,7 @@ def old_pause(shop: Shop) -> Iterator[Expected]:
 def memory_growth(shop: Shop) -> Iterator[Expected]:
     """The search index keeps 600 kB of each event, up to 360 MB."""
     with shop.condition("index leaks"):
-        yield Expected("", "memory-grows", r"grows by .* while it runs events of (\w+ or ){0,2}search_index")
+        yield Expected("", "memory-grows", r"grows by .* while it runs jobs of (\w+ or ){0,2}search_index")
 
 
 @fault
@@ -214,7 +214,7 @@ def dead_flows(shop: Shop) -> Iterator[Expected]:
 def occupied_pool(shop: Shop) -> Iterator[Expected]:
     """Calls of fetch_catalog hang in all threads of a pool, so that send_receipt cannot run."""
     with shop.condition("supplier hangs"):
-        cause, common = "occupied by 2 events of fetch_catalog", {"occupied_by": "fetch_catalog"}
+        cause, common = "occupied by 2 jobs of fetch_catalog", {"occupied_by": "fetch_catalog"}
         yield Expected("send_receipt", "", cause, common=common, restart="pool")
 
 
@@ -239,7 +239,7 @@ def failing_consumer(shop: Shop) -> Iterator[Expected]:
     """One of the two consumers of print_label cannot reach the printer."""
     with shop.condition("spare cannot reach the printer"):
         common = {"consumer": f".*:{shop.programs['spare'].pid}"}
-        yield Expected("print_label", "", "in the consumer", "release", common=common, restart="spare")
+        yield Expected("print_label", "", "in the worker", "release", common=common, restart="spare")
 
 
 @fault

@@ -98,7 +98,7 @@ def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> N
     assert "torn.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named" in told
     assert f"NameError: name 'assign_queu' is not defined ({at}/mistyped/workers.py, line 3)" in told
     assert (
-        f"{at}/paths/queues.py:9: (postroom.E004) No event of queue 'scans' could be consumed: Scan.file is a "
+        f"{at}/paths/queues.py:9: (postroom.E004) No job of queue 'scans' could run: Scan.file is a "
         "socket, "
         "which no JSON becomes"
     ) in told
@@ -168,7 +168,7 @@ def test_settings_that_have_no_effect(tmp_path: Path) -> None:
     site = Site(tmp_path, FORGOTTEN)
     status, told = site.python("-m", "django", "check", "--settings=site_forgetful")
     assert status == 0
-    assert "(postroom.W012) site_mail.Backend publishes events that no worker of this project will consume" in told
+    assert "(postroom.W012) site_mail.Backend enqueues jobs that no worker of this project will run" in told
     assert 'HINT: Add "postroom.processors.email" to INSTALLED_APPS.' in told
     assert 'HINT: Add "postroom.processors.activity" to INSTALLED_APPS.' in told
     assert "(postroom.W013) The setting POSTROOM_NAMESPACE has no effect.\n\tHINT: Write POSTROOM = {" in told
@@ -210,7 +210,7 @@ def test_a_database_without_tables_and_one_without_a_relay(database: Database, t
     tables = "postroom_inbox, postroom_outbox, postroom_relay, postroom_results"
     assert f"(postroom.W002) Database 'default' has no {tables}: " in first
     assert len(then) == 2
-    waits = r"1 event waits in the outbox of 'default', the oldest for \d+ s, and"
+    waits = r"1 job waits in the outbox of 'default', the oldest for \d+ s, and"
     assert all(re.match(waits, each) for each in then)
     assert all("W002" not in each for each in then)
     assert ("W004" in told) == (database.kind == "sqlite")

@@ -221,7 +221,7 @@ def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str
     assert "to fix it: manage.py postroom worker: workers empty it" in doctor
     assert "relay" not in doctor
     checked = shop.python(manage, "postroom", "check", "outbox").stdout
-    assert "OK: invites: 3 events in the outbox of default" in checked
+    assert "OK: invites: 3 jobs in the outbox of default" in checked
     assert "no relay" not in checked
     with shop.running(sys.executable, manage, "process_queue", "--queue", "visits", *flags, cwd=shop.data):
         eventually(lambda: shop.in_outbox() == 0)

@@ -78,6 +78,6 @@ def test_views_are_published_once_at_the_end_but_not_those_of_a_test(
 @pytest.mark.slow
 def test_what_is_lost_because_the_process_ends_is_in_the_log(tmp_path: Path) -> None:
     said = run(BROKER_AWAY, tmp_path)
-    assert "page views wait in memory until they can be published" in said
-    assert "page views were lost, because this process ended before 1 events could be published" in said
+    assert "page views wait in memory until they can be enqueued" in said
+    assert "page views were lost, because this process ended before 1 jobs could be enqueued" in said
     assert said.count("refused\n") <= 3  # there is a pause between the tries

@@ -23,5 +23,5 @@ def low_disk(disk: Disk, user: str) -> Problem:
 
 def no_writes(why: str, remedy: str = "postroom doctor") -> Problem:
     """Returns the problem of a broker that answers, but stores nothing."""
-    what = f"it refuses writes, so events cannot be published: {why}"
+    what = f"it refuses writes, so jobs cannot be enqueued: {why}"
     return Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, remedy)

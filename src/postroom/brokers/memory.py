@@ -206,7 +206,7 @@ class MemoryBroker(Broker):
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         with self.lock:
-            # An inline consumer cannot answer its own worker, which has its thread.
+            # An inline consumer cannot answer its own handler, which has its thread.
             asked = [each.ask(question) for each in self.sessions if each.thread != threading.get_ident()]
         answered: ThreadQueue[Future[Answer]] = ThreadQueue()  # a silent consumer must not delay the others
         for answer in asked:

@@ -29,7 +29,7 @@ def trouble(path: str) -> str:
     if around is None or file == _within(around, name):
         return ""
     return (
-        f"{path} is mounted by itself, without the files that SQLite keeps beside it, so events can get lost: "
+        f"{path} is mounted by itself, without the files that SQLite keeps beside it, so jobs can get lost: "
         "mount the folder that it is in"
     )
 

@@ -66,7 +66,7 @@ def is_for_holder(question: Cancel | StatusQuestion) -> bool:
 
 
 Question = Cancel | StatusQuestion | list[str]
-"""A list asks for the state of the workers of these queues, or of all queues if it is empty."""
+"""A list asks for the state of the handlers of these queues, or of all queues if it is empty."""
 
 Answer = list[ConsumerReport] | bool | InHand | None
 """A consumer's answer: reports for a list of queues, whether it has cancelled the event for a ``Cancel``, and the

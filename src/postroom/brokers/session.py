@@ -73,7 +73,7 @@ class Listener(Protocol):
 
     def on_database_reset(self) -> None:
         """Called before ``on_reconnect`` if the broker's database has crashed, failed over or been restored
-        meanwhile. It may also be the application's database, so the commits of workers may be lost. A run that began
+        meanwhile. It may also be the application's database, so the commits of handlers may be lost. A run that began
         before this call therefore does not prove that its event is done."""
 
     def on_reconnect(self) -> None:

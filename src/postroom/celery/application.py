@@ -1,4 +1,4 @@
-"""Finds the Celery application that the setting ``celery`` names, and assigns a worker to its queues."""
+"""Finds the Celery application that the setting ``celery`` names, and assigns a handler to its queues."""
 
 from functools import cache
 

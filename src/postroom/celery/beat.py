@@ -1,7 +1,7 @@
-"""Runs ``beat_schedule`` without ``celery beat``. Each entry has a scheduled queue, whose worker publishes its task.
+"""Runs ``beat_schedule`` without ``celery beat``. Each entry has a scheduled queue, whose handler publishes its task.
 
 A team may keep ``celery beat``, and no entry must then run twice. If the project has a scheduler of its own, such as
-that of django-celery-beat, Postroom leaves all entries to it, because they can be edited there. Otherwise a worker
+that of django-celery-beat, Postroom leaves all entries to it, because they can be edited there. Otherwise a handler
 drops what ``celery beat`` sends for the entries that Postroom runs.
 """
 
@@ -43,7 +43,7 @@ _DEFAULT_SCHEDULER: Final = "celery.beat.PersistentScheduler"
 
 
 def install(app: Celery) -> None:
-    """Installs the extension ``Beat``, which declares a queue and a worker for each entry, if the application has
+    """Installs the extension ``Beat``, which declares a queue and a handler for each entry, if the application has
     entries or a scheduler of its own. The application must be finalized."""
     if app.conf.beat_schedule or _own_scheduler(app) or default_entries(app):
         current().extensions.install(Beat(app), outermost=True)
@@ -132,7 +132,7 @@ class Beat(Extension):
         without a broker, as for Django's checks, because a project may well keep ``celery beat``."""
         if broker is None:
             return []
-        return self._findings or [Finding.ok("beat_schedule", "the consumers run it, so `celery beat` is not needed")]
+        return self._findings or [Finding.ok("beat_schedule", "the workers run it, so `celery beat` is not needed")]
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         if not self._entries or not queue.startswith(CELERY_PREFIX):

@@ -53,7 +53,7 @@ UNKNOWN: Final = Group(
 
 ONLY_FOR_BEAT: Final = Group(
     Support.WITHOUT_EFFECT,
-    "consumers run the schedule, without a process of celery beat",
+    "workers run the schedule, without a process of celery beat",
     settings="""beat_max_loop_interval beat_schedule_filename beat_sync_every beat_enable_remote_control
         beat_remote_control_max_tick_age""",
 )
@@ -153,7 +153,7 @@ GROUPS: Final = (
     ),
     Group(
         Support.WITHOUT_EFFECT,
-        "a consumer always reconnects, and lets its tasks finish meanwhile",
+        "a worker always reconnects, and lets its tasks finish meanwhile",
         settings="""broker_connection_retry broker_connection_retry_on_startup broker_connection_max_retries
             broker_channel_error_retry worker_cancel_long_running_tasks_on_connection_loss""",
     ),
@@ -165,13 +165,13 @@ GROUPS: Final = (
     ),
     Group(
         Support.WITHOUT_EFFECT,
-        "a consumer adapts its prefetch by itself, and countdowns wait in the broker",
+        "a worker adapts its prefetch by itself, and countdowns wait in the broker",
         settings="""worker_prefetch_multiplier worker_disable_prefetch worker_enable_prefetch_count_reduction
             worker_eta_task_limit""",
     ),
     Group(
         Support.WITHOUT_EFFECT,
-        "a consumer has its own timers and supervises its processes itself",
+        "a worker has its own timers and supervises its processes itself",
         settings="""worker_timer worker_timer_precision worker_lost_wait worker_proc_alive_timeout
             worker_pool_putlocks worker_pool_restarts""",
     ),
@@ -221,7 +221,7 @@ GROUPS: Final = (
     ),
     Group(
         Support.UNSUPPORTED,
-        "Postroom's consumer replaces Celery's",
+        "Postroom's worker replaces Celery's consumer",
         "move the class's work into signals",
         settings="worker_consumer worker_agent",
         is_problem=True,
@@ -254,7 +254,7 @@ GROUPS: Final = (
         settings="worker_pool_start_method",
         signals="worker_before_create_process",
     ),
-    Group(Support.UNSUPPORTED, "no beat is embedded in a consumer", "use beat_init", signals="beat_embedded_init"),
+    Group(Support.UNSUPPORTED, "no beat is embedded in a worker", "use beat_init", signals="beat_embedded_init"),
     Group(
         Support.UNSUPPORTED,
         "postroom worker takes no custom options",

@@ -35,9 +35,9 @@ FAR: Final = 3600.0
 it cannot outlive its revocation."""
 
 INSTEAD: Final = {
-    "add_consumer": "postroom resume, or start a consumer with -Q",
+    "add_consumer": "postroom resume, or start a worker with -Q",
     "cancel_consumer": "postroom pause",
-    "shutdown": "send SIGTERM to the consumer",
+    "shutdown": "send SIGTERM to the worker",
     "rate_limit": "set rate_limit on the task",
     "time_limit": "set time_limit on the task or the call",
     "enable_events": "use the dashboard or the metrics",

@@ -230,7 +230,7 @@ def _redis_readers(app: Celery) -> list[str]:
 
 
 def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
-    """Yields a problem for each Celery queue that has waiting tasks, no consumer and no declared worker. Only a call
+    """Yields a problem for each Celery queue that has waiting tasks, no consumer and no declared handler. Only a call
     has named such a queue, so ``process_queue --all`` does not consume it."""
     unnamed = [name for name in broker.queues() if name.startswith(CELERY_PREFIX)]
     for name, figures in broker.all_figures([each for each in unnamed if each not in assignments()]).items():

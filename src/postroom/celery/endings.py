@@ -1,6 +1,6 @@
 """Gives a task its final state if Celery's tracer has not, as the main process of Celery's worker would.
 
-The worker does that itself when it can, and then returns or raises ``Bury`` or ``Drop``. The consumer marks every
+The handler does that itself when it can, and then returns or raises ``Bury`` or ``Drop``. The consumer marks every
 other ending as ``UNRECORDED``, and keeps the event until ``record`` has succeeded in another process.
 
 A consumer that is cut off for over a minute counts as dead. If its task still succeeds, it gets both its errback and
@@ -48,7 +48,7 @@ class ResultNotStored(Exception):
 
 
 def record(app: Celery, ending: Ending) -> None:
-    """Records an ending that the task's worker has not seen, unless the task has ended before."""
+    """Records an ending that the task's handler has not seen, unless the task has ended before."""
     message = ending.message
     if not message.body:
         mark_as_revoked(app, message.id)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class CeleryExtension(Extension):
-    """Assigns the worker of ``app`` to Celery's queues, and has them run as Celery's worker would."""
+    """Assigns the handler of ``app`` to Celery's queues, and has them run as Celery's worker would."""
 
     def __init__(self, app: Celery) -> None:
         self.app = app

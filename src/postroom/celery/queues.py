@@ -34,7 +34,7 @@ def declared(name: str) -> Queue[TaskMessage]:
         with _lock:
             if name not in queues:
                 # Celery retries a task itself. After a crash the event is delivered once more than the task may run,
-                # so that the worker can store its failure.
+                # so that the handler can store its failure.
                 most = MAX_RUNS + 1
                 Queue(name, TaskMessage, max_attempts=most, max_crashes=most, backoff=1, max_bytes=MAX_BODY_BYTES)
     queue: Queue[TaskMessage] = queues[name]

@@ -63,7 +63,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
                 if isinstance(queue, Broadcast):
                     raise PostroomError(
                         f"the task {task} is routed to the broadcast queue {exchange!r}, but Postroom runs a task in "
-                        "one consumer only: give each host a queue of its own, and publish to each"
+                        "one worker only: give each host a queue of its own, and publish to each"
                     )
                 if queue.name not in self._bound:
                     queue(self).declare()

@@ -1,4 +1,4 @@
-"""The installed app. It imports ``queues`` of every app at the start, and its workers where they are needed."""
+"""The installed app. It imports ``queues`` of every app at the start, and its handlers where they are needed."""
 
 import asyncio
 import sys
@@ -45,8 +45,8 @@ T = TypeVar("T")
 
 
 def import_handlers() -> None:
-    """Imports the workers and jobs of every installed app, and loads the integrations. Their exceptions pass through.
-    Only consumers need this, and processes that publish to a queue which only a worker declares."""
+    """Imports the handlers and jobs of every installed app, and loads the integrations. Their exceptions pass
+    through. Only consumers need this, and processes that publish to a queue which only a handler declares."""
     _import("workers")
     for name in job_modules(app.name for app in apps.get_app_configs()):
         import_module(name)

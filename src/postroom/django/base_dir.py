@@ -44,7 +44,7 @@ def _for_installed_program(program: Path, given: Mapping[str, object]) -> Path:
     for former in (_scripts(), _PACKAGE, _PACKAGE / "core" / "executor"):
         if (file := existing_file(given, former)) not in (None, existing_file(given, folder)):
             warnings.warn(
-                f"Postroom now keeps this project's queues in {str(folder)!r}, but events may still wait in {file!r}."
+                f"Postroom now keeps this project's queues in {str(folder)!r}, but jobs may still wait in {file!r}."
                 f" Stop the processes that use this file, run postroom move --from sqlite:///{file} and delete it."
                 " Set BASE_DIR in settings.configure() to choose the folder",
                 stacklevel=1,

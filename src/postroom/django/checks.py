@@ -43,7 +43,7 @@ if django.VERSION >= (6,) and django_settings.is_overridden("TASKS"):
 
 @checks.register
 def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Reports wrong declarations, workers that cannot be imported or that no consumer imports, payload types that
+    """Reports wrong declarations, handlers that cannot be imported or that no consumer imports, payload types that
     cannot be decoded, ``once=True`` without a usable inbox, and doubtful schedules."""
     packages = [app.name for app in app_configs or apps.get_app_configs()]
     jobs, before = job_modules(packages), set(sys.modules)
@@ -89,11 +89,11 @@ def _failed_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[Che
 
 
 def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessage]:
-    for worker in unimported_workers(jobs, with_workers):
+    for declared in unimported_workers(jobs, with_workers):
         yield Warning(
-            f"{worker.name} would never run, because consumers do not import {worker.module}.",
-            hint=f"Move it to the jobs.py of an installed app, or add `import {worker.module}` to a workers.py.",
-            obj=worker.place,
+            f"{declared.name} would never run, because workers do not import {declared.module}.",
+            hint=f"Move it to the jobs.py of an installed app, or add `import {declared.module}` to a workers.py.",
+            obj=declared.place,
             id="postroom.W016",
         )
 
@@ -103,7 +103,7 @@ def _undecodable() -> Iterator[CheckMessage]:
         what = trouble(queue.payload)
         if what:
             yield Error(
-                f"No event of queue {queue.name!r} could be consumed: {what}.",
+                f"No job of queue {queue.name!r} could run: {what}.",
                 hint="Change its payload type.",
                 obj=queue.place,
                 id="postroom.E004",
@@ -197,7 +197,7 @@ def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: 
 @checks.register
 def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Reports processor apps that the email backends or MIDDLEWARE use but INSTALLED_APPS lacks: their events would
-    have no worker."""
+    have no handler."""
     backends = (
         [mailer.get("BACKEND", "") for mailer in django_settings.MAILERS.values()]
         if hasattr(django_settings, "MAILERS")
@@ -206,7 +206,7 @@ def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
     used = {app: path for path in (*backends, *django_settings.MIDDLEWARE) for app in _processors_of(path)}
     return [
         Warning(
-            f"{path} publishes events that no worker of this project will consume.",
+            f"{path} enqueues jobs that no worker of this project will run.",
             hint=f'Add "{app}" to INSTALLED_APPS.',
             obj="INSTALLED_APPS",
             id="postroom.W012",
@@ -284,7 +284,7 @@ def _tables(alias: str) -> Iterator[CheckMessage]:
         yield from _unrelayed(alias)
     if missing and manage.words()[1:2] != ["migrate"]:
         # Not an error: that would keep `migrate` from creating them.
-        example = ", such as publishing in its transactions" if "postroom_outbox" in missing else ""
+        example = ", such as enqueueing in its transactions" if "postroom_outbox" in missing else ""
         yield Warning(
             f"Database {alias!r} has no {', '.join(missing)}: what needs them fails{example}.",
             hint=f"manage.py migrate --database {alias}; or a router's allow_migrate, if it needs none.",

@@ -19,7 +19,7 @@ def connection_pools() -> list[ConnectionPool]:
             given = {} if options is True else options
             size = given.get("max_size") or given.get("min_size", DEFAULT_SIZE)
             shortage = (
-                f"Django's pool for the database {alias!r} has at most {size} connections, so events may fail while"
+                f"Django's pool for the database {alias!r} has at most {size} connections, so jobs may fail while"
                 ' they wait for one. Raise max_size in its OPTIONS["pool"]'
             )
             pools.append(ConnectionPool(size, shortage, for_plain=True, for_async=True))

@@ -7,14 +7,14 @@ is open before the event, it belongs to a test and its connection stays as it is
 what Django keeps open among the threads. ``runtime.statements`` watches the connections meanwhile, so that it can
 cancel their statements.
 
-This covers the worker's thread, the steps of flows, ``on_buried``, and the threads of ``sync_to_async``. With
+This covers the handler's thread, the steps of flows, ``on_buried``, and the threads of ``sync_to_async``. With
 ``thread_sensitive=False``, ``asyncio.to_thread`` and ``run_in_executor(None, …)``, each call starts clean. A thread
 of the application's own must close its connections itself.
 
 A reset cannot remove a custom setting such as ``app.tenant``, which would then read ``''`` instead of NULL. So the
 connection is closed after an event that sets one, or calls ``setseed()``, through Django's cursor. If a database
 function sets it, read it as ``NULLIF(current_setting('app.tenant', true), '')``. What an extension such as ``dblink``
-keeps in the session also survives; a worker that leaves such state can end with ``connection.close()``. With
+keeps in the session also survives; a handler that leaves such state can end with ``connection.close()``. With
 mysqlclient and CONN_MAX_AGE, a BEGIN in raw SQL goes unnoticed.
 
 Django sets ``assume_role`` once per session, so PgBouncer's transaction mode passes that role on to other clients of
@@ -55,7 +55,7 @@ _IN_TRANSACTION: Final = 1  # MySQL's SERVER_STATUS_IN_TRANS
 
 
 class FreshConnections(ConsumeMiddleware):
-    """Closes stale database connections around each worker, and around each function of ``on_buried``. It applies
+    """Closes stale database connections around each handler, and around each function of ``on_buried``. It applies
     to processes that have loaded the project as their application, and surrounds all of the project's middleware."""
 
     def __init__(self) -> None:
@@ -79,8 +79,8 @@ class FreshConnections(ConsumeMiddleware):
 
 
 class _ClosingStrays:
-    """Closes the connections that a delivery has opened before or after its worker, for example in a validator of the
-    payload. They would otherwise stay on the idle thread."""
+    """Closes the connections that a delivery has opened before or after its handler, for example in a validator of
+    the payload. They would otherwise stay on the idle thread."""
 
     def __enter__(self) -> None:
         pass
@@ -211,7 +211,7 @@ def _ending(use: "_Use") -> Iterator[None]:
 
 
 def _in_this_task() -> Iterator[None]:
-    """Removes the unconnected database wrappers that the task has inherited from a lifespan or its worker's start,
+    """Removes the unconnected database wrappers that the task has inherited from a lifespan or its handler's start,
     and yields once. Other events share them, and although async code cannot query through one, it can select a
     tenant."""
     for each in connections.all(initialized_only=True):
@@ -457,7 +457,7 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
     if database.in_atomic_block:
         # A time limit can interrupt the end of a transaction. Such a transaction is never committed, so the next
         # event must not use it.
-        log.warning("a worker left a transaction open on database %r; it is rolled back", alias)
+        log.warning("a job left a transaction open on database %r; it is rolled back", alias)
     if database.in_atomic_block or state is None or state.database is not database:
         close()
         connections[alias] = connections.create_connection(alias)
@@ -472,10 +472,10 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
 def _is_ready(database: Any, succeeded: bool) -> bool:
     """Returns whether a connection that Django keeps open is outside a transaction and, unless the event
     ``succeeded``, still works. With AUTOCOMMIT off, it rolls back instead of testing that. It asks the driver,
-    because Django does not know of a BEGIN of the worker's own."""
+    because Django does not know of a BEGIN of the handler's own."""
     driver = database.connection
     try:
-        if not database.autocommit:  # the setting AUTOCOMMIT is off, and the worker has not committed
+        if not database.autocommit:  # the setting AUTOCOMMIT is off, and the handler has not committed
             database.rollback()
         if database.vendor == "postgresql":
             idle = driver.info.transaction_status == _IDLE

@@ -75,7 +75,7 @@ class Inbox(SQLInbox):
     def _rolled_back(self) -> Exception:
         return transaction.TransactionManagementError(
             f"the transaction of queue {self._named!r}, which is once=True, is rolled back already, or can "
-            "only be: its worker caught a database error, or called set_rollback(True). Put what may fail "
+            "only be: its function caught a database error, or called set_rollback(True). Put what may fail "
             "into an atomic() of its own, and raise where nothing is to be written"
         )
 

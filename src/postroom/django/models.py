@@ -23,9 +23,9 @@ class Outbox(models.Model):
 
 
 class Inbox(models.Model):
-    """An event that a worker with ``once=True`` has finished in this database.
+    """An event that a handler with ``once=True`` has finished in this database.
 
-    While a worker runs there is one more row, whose ``event_id`` is the run. See ``inbox``."""
+    While a handler runs there is one more row, whose ``event_id`` is the run. See ``inbox``."""
 
     pk = models.CompositePrimaryKey("queue", "event_id")
     queue = models.CharField(max_length=100)

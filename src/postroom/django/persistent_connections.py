@@ -4,8 +4,8 @@ Django leaves such a connection on its thread, so each thread that has ever run 
 takes a connection from ``idle_connections`` at its first query, and parks it there at its end. As in Django, the
 session is not reset, so this also works behind a pooler, and ``connection_created`` is sent once for each session.
 
-A connection that was opened outside an event, as in the ``start`` of a worker class, stays on its thread. So does one
-to SQLite, which costs no server anything, and one of a backend with a pool.
+A connection that was opened outside an event, as in the ``start`` of a handler class, stays on its thread. So does
+one to SQLite, which costs no server anything, and one of a backend with a pool.
 """
 
 import os

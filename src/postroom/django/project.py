@@ -1,5 +1,5 @@
 """A Django project as an application: ``--app django`` is short for this module. Importing it calls
-``django.setup()``, if that is necessary, and imports the queues and workers of every installed app.
+``django.setup()``, if that is necessary, and imports the queues and handlers of every installed app.
 
 Raises DeclarationError, and SettingsError if there are no settings or ``postroom.django`` is not installed.
 Exceptions of the project's own code pass through."""

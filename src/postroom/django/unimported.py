@@ -1,6 +1,7 @@
-"""Finds the project's jobs and workers that no consumer imports, for a system check.
+"""Finds the project's jobs and handlers that no consumer imports, for a system check.
 
-This process has also imported the URLs, perhaps before the workers. So what consumers import is read from the source.
+This process has also imported the URLs, perhaps before the handlers. So what consumers import is read from the
+source.
 """
 
 import sys
@@ -17,7 +18,7 @@ from postroom.extend import assignments, current
 
 
 class Declared(NamedTuple):
-    """A job, a flow or a worker, the module that must be imported to declare it, and its file and line."""
+    """A job, a flow or a handler, the module that must be imported to declare it, and its file and line."""
 
     name: str
     module: str
@@ -25,8 +26,8 @@ class Declared(NamedTuple):
 
 
 def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared]:
-    """Returns the jobs, flows and workers that are declared in modules which no consumer imports. Call it after
-    importing the workers and the modules ``jobs``; ``with_workers`` are the modules that this added to
+    """Returns the jobs, flows and handlers that are declared in modules which no consumer imports. Call it after
+    importing the handlers and the modules ``jobs``; ``with_workers`` are the modules that this added to
     ``sys.modules``."""
     urls = getattr(settings, "ROOT_URLCONF", None)
     if urls:
@@ -49,7 +50,7 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
 
 
 def _in_registry() -> Iterator[Declared]:
-    """Yields a ``Declared`` for each registered worker or job with the module of its function, and another with the
+    """Yields a ``Declared`` for each registered handler or job with the module of its function, and another with the
     module of its declaration, which differs if the function is wrapped."""
     assigned = assignments()
     companions = {name for each in assigned.values() for name in each.companions}
@@ -71,7 +72,7 @@ def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
 
 
 def _by_factories(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
-    """Yields the calls that may declare workers in the apps' ``jobs`` and ``tasks`` modules and packages. It skips
+    """Yields the calls that may declare handlers in the apps' ``jobs`` and ``tasks`` modules and packages. It skips
     the modules in the argument ``jobs``, which discovery has found."""
     names = [f"{app.name}.{name}" for app in apps.get_app_configs() for name in ("jobs", "tasks")]
     for package in filter(None, (_own(sources, name) for name in names)):
@@ -116,7 +117,7 @@ def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_f
 
 def _own(sources: Sources, name: str) -> Module | None:
     """Returns the module's source if it belongs to the project, and otherwise None. A project may be installed like a
-    library, so the package of its settings and those of its workers count too."""
+    library, so the package of its settings and those of its handlers count too."""
     top, module = name.partition(".")[0], sources.find(name)
     if module is None or top == "postroom":
         return None

@@ -1,4 +1,4 @@
-"""Tells users the outcomes of the events that their browsers publish. Imported with the other apps' workers."""
+"""Tells users the outcomes of the events that their browsers publish. Imported with the other apps' handlers."""
 
 import threading
 from collections.abc import Iterator

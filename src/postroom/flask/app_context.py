@@ -1,4 +1,4 @@
-"""Runs the workers of a Flask application in its app context."""
+"""Runs the handlers of a Flask application in its app context."""
 
 import inspect
 from contextlib import AbstractContextManager
@@ -12,9 +12,10 @@ from postroom.extend import Attempt, Extension, Handler, current
 
 def init_app(app: Flask) -> None:
     """Gives each event a new app context of ``app``, so that its teardown functions run after each event. Middleware,
-    functions of ``on_buried``, the start and the end of lifespans, and a worker's ``start`` and ``stop`` get one too.
+    functions of ``on_buried``, the start and the end of lifespans, and a handler's ``start`` and ``stop`` get one
+    too.
 
-    If it is called for several applications, as when each test calls the factory, workers get the latest one. But if
+    If it is called for several applications, as when each test calls the factory, handlers get the latest one. But if
     an app context is active where they start, as in a test, they get new contexts of that application.
 
     Call it after ``db.init_app(app)`` of Flask-SQLAlchemy: it then binds Postroom to ``db``.

@@ -77,6 +77,6 @@ async def publish(claims: Claims, data: str | bytes) -> None:
 
 async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
     """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
-    requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
+    requeues later. The queue's handler must be ``once=True``. Raises as ``aqueue_json_publish``."""
     declared = find_route(queue)
     await asend_messages(declared.name, [new_message(declared, payload, event_id, headers={h.CANCELS: True})])

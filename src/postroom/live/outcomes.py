@@ -1,4 +1,4 @@
-"""Tells users what became of the events that their browsers have published. For processes that run workers."""
+"""Tells users what became of the events that their browsers have published. For processes that run handlers."""
 
 import asyncio
 import logging
@@ -22,15 +22,15 @@ log = logging.getLogger("postroom.live")
 OUTCOME: Final = "live:publish"
 """The field of a live event that says what became of an event that a browser has published."""
 THREAD: Final = "postroom-outcomes"
-"""The name of the short-lived threads that send the outcomes of async workers."""
+"""The name of the short-lived threads that send the outcomes of async handlers."""
 
 
 def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = None) -> None:
     """Registers hooks that send users the outcome, done or failed, of each event that their browsers have published.
-    Call it once, where the workers are declared; in Django this happens by itself.
+    Call it once, where the handlers are declared; in Django this happens by itself.
 
     ``inside``: opens a transaction, so that an outcome can wait in the outbox while the broker is unavailable.
-    Without it, such an outcome is lost, and the log says so. For async workers it is called on a new thread."""
+    Without it, such an outcome is lost, and the log says so. For async handlers it is called on a new thread."""
 
     def send(published: list[tuple[str, str]], state: str, reason: str) -> None:
         if inside is None:
@@ -43,7 +43,7 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
         published = [(_as_sent(each), str(headers[PUBLISHER])) for each, headers in events if PUBLISHER in headers]
         if not published:
             return
-        if asyncio._get_running_loop() is not None:  # an async worker's, which must not wait for us
+        if asyncio._get_running_loop() is not None:  # an async handler's, which must not wait for us
             start(lambda: send(published, state, reason), THREAD)
         else:
             send(published, state, reason)
@@ -71,7 +71,7 @@ def _as_sent(event_id: str) -> str:
 
 def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:
     """Sends outcomes without the outbox. ``events`` has pairs of an event id and a user. Only logs a BrokerError: the
-    worker has finished, and must not run again."""
+    handler has finished, and must not run again."""
     try:
         _send(events, state, reason, outbox=False)
     except BrokerError as error:

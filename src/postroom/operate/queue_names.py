@@ -38,4 +38,4 @@ OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"
 
 def describe_overdue(count: int) -> str:
     """Returns a sentence about events that came due while their queue did not exist."""
-    return f"{counted(count)} came due while it did not exist, and wait for it and its consumer"
+    return f"{counted(count, 'job')} came due while it did not exist, and wait for it and its worker"

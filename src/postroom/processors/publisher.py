@@ -80,7 +80,7 @@ class BackgroundPublisher(ABC, Generic[T]):
                 self.publish()
             except Exception as error:  # the application's publish hooks may raise anything
                 if not failing:
-                    log.warning("%s wait in memory until they can be published", self.what, exc_info=True)
+                    log.warning("%s wait in memory until they can be enqueued", self.what, exc_info=True)
                 failing = True
                 if ended is not None and isinstance(error, BrokerError) and error.permanent:
                     break
@@ -88,9 +88,7 @@ class BackgroundPublisher(ABC, Generic[T]):
                 failing = False
         if failing:
             lost = len(self._unsent) + len(self.take())
-            log.warning(
-                "%s were lost, because this process ended before %d events could be published", self.what, lost
-            )
+            log.warning("%s were lost, because this process ended before %d jobs could be enqueued", self.what, lost)
 
     def publish(self) -> None:
         """Publishes everything collected so far. The thread calls this regularly; tests call it themselves. Raises
@@ -108,5 +106,5 @@ class BackgroundPublisher(ABC, Generic[T]):
                 # A retry after PublishUnknown uses the same id, so the event is counted once.
                 queue_json_publish(self.queue, payload, event_id=event_id)
             except WrongPayload as error:
-                log.error("an event with %s is lost: %s", self.what, error)
+                log.error("a job with %s is lost: %s", self.what, error)
             self._unsent.popleft()

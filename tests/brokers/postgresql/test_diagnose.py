@@ -64,7 +64,7 @@ def test_an_idle_transaction_that_has_written(
         )
         text = hazards(broker)
         forgotten.rollback()
-    assert "the events that it has published are not delivered" in text
+    assert "the jobs that it has enqueued are not delivered" in text
     assert "application shop; idle in transaction for 0 minutes" in text
     assert "last query: ? INSERT INTO postroom.events (lane, published, body) VALUES (?, ?, ?))" in text
 
@@ -93,7 +93,7 @@ def test_a_database_that_refuses_writes(site: PostgreSQL, broker: Broker, queue:
         site.database,
     )
     try:
-        assert "CRITICAL it refuses writes, so events cannot be published: the disk of " in hazards(broker)
+        assert "CRITICAL it refuses writes, so jobs cannot be enqueued: the disk of " in hazards(broker)
     finally:
         site.server.execute("DROP FUNCTION postroom.no_room CASCADE", site.database)
 

@@ -262,7 +262,7 @@ def test_too_many_postponed_events_stop_only_their_queue(
     scene.broker.publish(scene.queue, messages(5), 0, 30)
     scene.lock("events")
     scene.consumer.ack(scene.consumer.take(scene.queue, 1))
-    eventually(lambda: "has locked the row of a finished event" in caplog.text, "it is postponed")
+    eventually(lambda: "has locked the row of a finished job" in caplog.text, "it is postponed")
     scene.consumer.subscribe(scene.queue, 10)
     scene.broker.publish(scene.second, messages(1), 0, 30)
     scene.consumer.next(scene.second, 1, SOON)
@@ -274,7 +274,7 @@ def test_too_many_postponed_events_stop_only_their_queue(
 @pytest.mark.medium
 def test_a_postponed_burial_fails_with_the_connection(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     burial = scene.pool.submit(scene.consumer.bury, delivery := scene.locked_delivery(), {})
-    eventually(lambda: "has locked the row of a finished event" in caplog.text, "it is postponed")
+    eventually(lambda: "has locked the row of a finished job" in caplog.text, "it is postponed")
     scene.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'postroom: %'")
     assert burial.result(PATIENCE) is False
     assert ids(scene.consumer.next(scene.queue, 1)) == ids([delivery])

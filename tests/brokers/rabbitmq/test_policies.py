@@ -347,7 +347,7 @@ def test_a_low_delivery_limit_is_a_problem_for_an_adopted_queue(host: Host) -> N
     host.restrict({"delivery-limit": 11})
     assert host.problems() == ""
     host.restrict({"delivery-limit": 10})
-    assert "queue mails: a policy sets delivery-limit = 10: RabbitMQ deletes an event" in host.problems()
+    assert "queue mails: a policy sets delivery-limit = 10: RabbitMQ deletes a job" in host.problems()
 
 
 @pytest.mark.medium

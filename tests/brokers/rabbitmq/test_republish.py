@@ -100,7 +100,7 @@ def test_an_event_near_the_limit_of_which_no_copy_is_accepted_is_not_returned(
     monkeypatch.setattr(republish.Republisher, "replace", refuse)
     monkeypatch.setattr(republish, "GIVE_BACK_DELAY", 0)
     (delivery,) = consumer.take(queue, 1)
-    while not consumer.bury(delivery, {h.REASON: "it failed"}) and "stays with this consumer" not in caplog.text:
+    while not consumer.bury(delivery, {h.REASON: "it failed"}) and "stays with this worker" not in caplog.text:
         assert delivery.returns < 20
         (delivery,) = consumer.next(queue, 1)
     consumer.close()

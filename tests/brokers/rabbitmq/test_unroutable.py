@@ -109,7 +109,7 @@ class TestMissingQueues:
         (status,) = [
             each for each in check_queues(broker, "queues", [], declared_bounds()).statuses if each.subject == "old"
         ]
-        assert status.what == "40 events came due while it did not exist, and wait for it and its consumer"
+        assert status.what == "40 jobs came due while it did not exist, and wait for it and its worker"
         Queue("good")
         require_queue(broker, "old")  # so that commands accept its name, although the application does not declare it
         with pytest.raises(UnknownQueue):

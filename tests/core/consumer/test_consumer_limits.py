@@ -45,7 +45,7 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: 
     assert state.clear == minutes * 60
     (problem,) = ProblemFinder(stage.broker).of_queues(found)
     assert problem.state is CheckState.BACKLOG_BURST
-    assert f"{100 - keys} events waiting need about {minutes * 60:,} s to clear" in problem.what
+    assert f"{100 - keys} jobs waiting need about {minutes * 60:,} s to clear" in problem.what
     (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: Bounds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
 

@@ -42,7 +42,9 @@ def test_another_project_consumes_the_same_queue(project: Project, run: Run) -> 
     assert "another project" not in project.command("doctor").out
     assert project.command("check", "worker", project.invites).status == 0
     blog = run("blog", "blog")
-    assert f"warning  queue {project.invites}: another project consumes it too" in project.command("doctor").out
+    assert (
+        f"warning  queue {project.invites}: another project's workers serve it too" in project.command("doctor").out
+    )
     told = project.command("check", "worker", project.invites)
     assert told.status == 1
     assert "[other-project]" in told.out

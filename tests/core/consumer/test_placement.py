@@ -85,7 +85,7 @@ def test_who_asks_hears_of_that_queue_alone(stage: Stage) -> None:
     for words in (("check", "consumers"), ("check", "worker", "mail"), ("doctor",)):
         told = stage.fork("-m", "postroom", *words, "--app", APP)
         assert told.wait(PATIENCE) == (1 if words == ("doctor",) else 2)
-        lines = [line for line in stage.log(told).splitlines() if "does not consume" in line]
+        lines = [line for line in stage.log(told).splitlines() if "cannot run jobs" in line]
         assert lines
         assert all("mail: " in line and why in line for line in lines), lines
     assert stage.stop(consumer) == 0

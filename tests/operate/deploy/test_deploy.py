@@ -276,7 +276,7 @@ def test_the_live_server_runs_where_there_are_live_events(local: Project) -> Non
 def test_what_cannot_be_deployed_is_an_error(local: Project) -> None:
     assert "nothing to deploy: use sqlite" in local.command("deploy", "cron", "--broker", "memory://").err
     (local.folder / "shop" / "workers.py").write_text("")
-    assert "no queue of shop has a worker" in local.command("deploy", "cron").err
+    assert "no queue of shop has a job or a handler" in local.command("deploy", "cron").err
 
 
 def test_supervisord_runs_it_and_restarts_it_without_loss(project: Project, supervisor: None) -> None:

@@ -73,7 +73,7 @@ def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
     shop.commit(shop.idle, [2])
     result = sees(shop)
     assert result.status == 2
-    told = rf"{shop.invites}: 2 events in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
+    told = rf"{shop.invites}: 2 jobs in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
     assert re.search(told, result.out)
     assert "and no relay runs [no-relay]; next: postroom worker" in result.out
     assert f"'{shop.invites} depth'=2 '{shop.invites} lag'=" in result.out

@@ -37,7 +37,7 @@ def test_a_healthy_set_up(project: Project) -> None:
     finally:
         process.kill()
     assert _about(findings, project.invites)["level"] == "ok"
-    assert "no worker" in _about(findings, project.idle)["what"]
+    assert "no job or handler" in _about(findings, project.idle)["what"]
     (speed,) = [each for each in findings if "answered in" in each["what"] or "s to answer" in each["what"]]
     assert speed["level"] == ("ok" if "answered in" in speed["what"] else "warning")  # a busy machine is slow
     assert "environment (POSTROOM_BROKER)" in _about(findings, "broker = ")["what"]
@@ -57,7 +57,7 @@ def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
     project.bury(13)
     project.ok("publish", project.invites, TEAM_7)
     findings = _findings(project, status=1)
-    unconsumed = _about(findings, "nobody consumes")
+    unconsumed = _about(findings, "no worker serves")
     assert unconsumed["level"] == "problem"
     assert unconsumed["mend"] == f"postroom worker {project.invites}"
     assert _about(findings, "1 dead letter")["mend"] == f"postroom dead list {project.invites}"
@@ -94,7 +94,7 @@ def test_a_consumer_that_does_not_answer(local: Project) -> None:
     try:
         eventually(lambda: local.look(local.invites).consumers == 1, process)
         process.send_signal(signal.SIGSTOP)
-        found = _about(_findings(local, status=1), "0 of 1 consumer answered")
+        found = _about(_findings(local, status=1), "0 of 1 worker answered")
         assert found["mend"] == f"postroom check worker {local.invites}"
     finally:
         process.kill()

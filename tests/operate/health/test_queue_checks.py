@@ -95,9 +95,7 @@ def test_from_start_to_end(project: Project) -> None:
         assert check(project, "consumers").status == 0
         result = check(project, "worker")
         assert result.status == 2
-        assert (
-            "0 of 1 consumer answered within 2 s: the others hang, or have lost the broker [no-answer]" in result.out
-        )
+        assert "0 of 1 worker answered within 2 s: the others hang, or have lost the broker [no-answer]" in result.out
         publish(project, *[7] * 600)  # more than it can hold
         result = check(project, "queues", "--dead", "1")
         assert result.status in (2, 3), result
@@ -148,10 +146,10 @@ def hang():
         assert re.search(rf"warning  queue {invites}: {event} has run for \d+ s", project.ok("doctor"))
 
         consumer.terminate()
-        stopping = "is stopping, and no other consumes it [stopping]"
+        stopping = "is stopping, and no other serves it [stopping]"
         eventually(lambda: stopping in check(project, "worker").out, consumer)
         assert check(project, "consumers").status < 2
-        eventually(lambda: "its consumer is stopping" in project.ok("doctor"), consumer)
+        eventually(lambda: "its worker is stopping" in project.ok("doctor"), consumer)
         consumer.terminate()
         assert consumer.wait(PATIENCE) == 0
     finally:
@@ -172,13 +170,13 @@ def test_a_worker_that_always_fails(local: Project) -> None:
         for what in ("queues", "worker"):
             result = check(local, what)
             assert result.status == 2
-            assert "its worker fails with every event" in result.out
+            assert "every job fails" in result.out
             assert "the latest with ValueError; most frequent error: ValueError: no team" in result.out
         assert "EVERY JOB FAILS" in local.ok("queues", invites)
         assert local.ok("peek", invites, "--delayed").count("Traceback (most recent call last)") == 2  # of 4
         doctor = local.command("doctor")
         assert doctor.status == 1
-        assert f"problem  queue {invites}: its worker fails with every event" in doctor.out
+        assert f"problem  queue {invites}: every job fails" in doctor.out
         publish(local, 7)
         eventually(lambda: check(local, "queues").status == 0, consumer)
 
@@ -193,7 +191,7 @@ def test_events_that_need_newer_code(local: Project) -> None:
         for what in ("queues", "worker"):
             result = check(local, what)
             assert result.status == 1
-            assert "events wait for newer code than its workers have [needs-newer-code]" in result.out
+            assert "jobs wait for newer code than its workers have [needs-newer-code]" in result.out
         assert "JOBS WAIT FOR NEWER CODE" in local.ok("queues", invites)
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 

@@ -9,7 +9,7 @@ from .failures import MANY, Failure, FailureReport, always_failing, fails_interm
 from .report import ConsumerReport, Running, backlog, main_occupant, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
-ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no worker is known
+ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no handler is known
 SCALE_UP = 60.0  # seconds for which an event may wait for the first consumer of a queue that scales to zero
 UNPROVEN = 60.0  # seconds after which new consumers that have finished none of the waiting events cause a warning
 CROWDED_OUT = 60.0  # seconds without progress after which a pool that other queues occupy causes a warning

@@ -1,4 +1,4 @@
-"""Distinguishes a worker that always or often fails from a single bad event."""
+"""Distinguishes a handler that always or often fails from a single bad event."""
 
 import math
 from collections import Counter, defaultdict, deque
@@ -11,7 +11,7 @@ from .error_groups import signature
 from .retry import MAX_NEWER_CODE_DELAY
 
 MANY: Final = 3
-"""The number of failures that implicates the worker: of different events, or of one if it has never succeeded."""
+"""The number of failures that implicates the handler: of different events, or of one if it has never succeeded."""
 FORGET_AFTER: Final = 3600.0
 """Seconds after which a retried event that has not failed again must be gone, because no retry waits longer."""
 CODE_FOUND: Final = 2 * MAX_NEWER_CODE_DELAY
@@ -24,12 +24,12 @@ SAMPLE: Final = 50
 OFTEN: Final = 0.15
 MIN_FAILURES: Final = 8
 MIN_EVENTS: Final = 5
-"""A worker fails often if the share ``OFTEN`` of its attempts fail, and these are enough failures and events."""
+"""A handler fails often if the share ``OFTEN`` of its attempts fail, and these are enough failures and events."""
 RECOVERED_AFTER: Final = 300.0
 RECOVERED_BY: Final = 50
-"""The seconds with only successes, or the consecutive successes, after which a worker no longer fails often."""
+"""The seconds with only successes, or the consecutive successes, after which a handler no longer fails often."""
 JUST_SUCCEEDED: Final = 10.0
-"""Seconds after a success in which a worker that fails often is not said to fail with every event."""
+"""Seconds after a success in which a handler that fails often is not said to fail with every event."""
 MAX_ERRORS: Final = 20
 ENDLESS_RETRIES: Final = ((60.0, 150, MANY), (300.0, 10, MANY), (3600.0, 10, 1))
 """The seconds, retries and different events from which ``Retry`` without any success is a problem. A job that polls
@@ -308,8 +308,8 @@ def needs_newer_code(reports: Sequence[FailureReport]) -> bool:
 
 
 def always_failing(reports: Sequence[FailureReport]) -> list[Failure]:
-    """Returns the latest failures, newest first, if the reports of a queue's consumers show that its worker fails for
-    every event. Otherwise returns an empty list."""
+    """Returns the latest failures, newest first, if the reports of a queue's consumers show that its handler fails
+    for every event. Otherwise returns an empty list."""
     failures = since_success(reports)
     never = all(report.consumed is None for report in reports)
     return failures if len(failures) >= MANY or (never and sum(each.attempts for each in failures) >= MANY) else []
@@ -345,7 +345,7 @@ def together(reports: Sequence[FailureReport]) -> RecentAttempts:
 
 def often_failing(recent: RecentAttempts) -> bool:
     """Returns whether a high share of attempts fail, for enough different events, while others succeed. Returns False
-    once the worker has recovered."""
+    once the handler has recovered."""
     if (recent.quiet > RECOVERED_AFTER and recent.streak) or recent.streak >= RECOVERED_BY or not recent.consumed:
         return False
     is_high = recent.failed >= OFTEN * (recent.consumed + recent.failed)
@@ -353,7 +353,7 @@ def often_failing(recent: RecentAttempts) -> bool:
 
 
 def fails_intermittently(reports: Sequence[FailureReport]) -> bool:
-    """Returns whether a worker fails often but has just succeeded, so that a few failures in a row are no outage."""
+    """Returns whether a handler fails often but has just succeeded, so that a few failures in a row are no outage."""
     return last_success(reports) < JUST_SUCCEEDED and often_failing(together(reports))
 
 

@@ -1,4 +1,4 @@
-"""Guesses from an error's text whether a worker needs the main thread of its process.
+"""Guesses from an error's text whether a handler needs the main thread of its process.
 
 The guess may give a queue its own executor, which is harmless. It never decides whether an event runs again:
 ``core/executor/main_thread.py`` does that.

@@ -22,7 +22,7 @@ class Bottleneck(StrEnum):
     """Why a consumer runs no more events of a queue at a time."""
 
     DECLARED = "declared"
-    """The worker's ``concurrency`` or ``processes``, or their default of 1."""
+    """The handler's ``concurrency`` or ``processes``, or their default of 1."""
     PROCESS_QUEUE = "process_queue"
     """It is a job, which ``process_queue`` runs one at a time."""
     POOL = "pool"
@@ -50,7 +50,7 @@ class Running(Struct, frozen=True):
     seconds: float  # its run time so far
     limit: float | None  # its time limit
     executor: int  # the process id
-    stack: str = ""  # only for a long-running worker that does not hang in C code
+    stack: str = ""  # only for a long-running handler that does not hang in C code
     progress: Progress | None = None
     name: str = ""
 
@@ -64,7 +64,7 @@ class Occupant(Struct, frozen=True):
 
 
 class InHand(Struct, frozen=True):
-    """A consumer's answer about an event that it holds. ``running`` is true once the worker has started. ``attempt``
+    """A consumer's answer about an event that it holds. ``running`` is true once the handler has started. ``attempt``
     counts from 1. ``error`` is the error of the previous attempt, if any."""
 
     running: bool
@@ -111,7 +111,7 @@ class KeyWait(StrEnum):
     """Why the next event of a key has not started."""
 
     TURN = "turn"
-    """It may start, and waits for a free worker."""
+    """It may start, and waits for a free handler."""
     ORDER = "order"
     """An earlier event of its key is running."""
     LIMIT = "limit"

@@ -31,7 +31,7 @@ class Asking(ABC):
         tell), or after ``seconds``. Raises BrokerError."""
 
     def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[ConsumerReport]:
-        """Asks the consumers of the queues in ``expected`` for their workers' state, and returns the reports that
+        """Asks the consumers of the queues in ``expected`` for their handlers' state, and returns the reports that
         arrive within ``seconds``. Raises BrokerError.
 
         ``expected`` maps each queue to its number of consumers, which lacks those that are stopping. A broker that

@@ -30,7 +30,7 @@ from .schema import NOW
 
 RECONNECT_GRACE: Final = 15.0
 """Seconds for which no other session gets the ordered and limited events of a session that has lost its connection.
-In this time its consumer either reconnects and keeps them, or stops the workers that run them."""
+In this time its consumer either reconnects and keeps them, or stops the handlers that run them."""
 
 CURRENT: Final = "SELECT id, keys_from FROM postroom.epoch WHERE xmin = xid::xid"
 """Returns the current epoch, or no row if a new one must begin."""
@@ -55,7 +55,7 @@ INSERT INTO postroom.epoch (keys_from)
 SELECT CASE WHEN EXISTS (SELECT FROM sessions) THEN {NOW} + $1 ELSE 0 END WHERE {_ENDED}
 """  # noqa: S608
 
-HAS_ENDED: Final = "has crashed, failed over or been replaced since the event was delivered"
+HAS_ENDED: Final = "has crashed, failed over or been replaced since the job was delivered"
 ASSERT_CURRENT: Final = f"""
 (CASE WHEN EXISTS ({CURRENT} AND id = $1) THEN '0' ELSE 'the database {HAS_ENDED}' END)::int
 """

@@ -69,7 +69,7 @@ def explain(error: Exception, server: Server) -> str:
         case errors.DiskFull():
             return f"the disk of {server.shown} is full: make room"
         case errors.ProgramLimitExceeded():
-            return f"an event is larger than PostgreSQL can keep ({said}): make its payload or its id smaller"
+            return f"a job is larger than PostgreSQL can keep ({said}): make its payload or its id smaller"
         case errors.UntranslatableCharacter():
             return f"{server.shown} cannot keep this text ({said}): use a database with the encoding UTF8"
         case errors.LockNotAvailable():

@@ -55,7 +55,7 @@ _VALUE: Final = re.compile(
 )
 """Matches the literals and comments of a query, which the server may have truncated. It also matches quoted
 identifiers, because an apostrophe in one begins no literal."""
-_NO_VACUUM: Final = "deleted rows are not vacuumed, so tables grow with each event"
+_NO_VACUUM: Final = "deleted rows are not vacuumed, so tables grow with each job"
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
 
@@ -70,7 +70,7 @@ def _of_sessions(query: Query) -> Iterator[Problem]:
     rows = query(_SESSIONS.format(seconds=min(IDLE_TRANSACTION, LONG_TRANSACTION), age=MAX_AGE, wait=LONG_WAIT))
     for pid, user, application, age, idle, last, holds_rows, blocked, written, stalls in rows:
         tables = (written or "").split()
-        is_once = any(table.endswith("inbox") for table in tables)  # the worker's time limit ends it
+        is_once = any(table.endswith("inbox") for table in tables)  # the handler's time limit ends it
         is_abandoned = (idle or 0) >= IDLE_TRANSACTION and (blocked or (holds_rows and not is_once))
         if age is not None and age < LONG_TRANSACTION and not is_abandoned and not stalls:
             continue
@@ -96,7 +96,7 @@ def _effects(tables: list[str], holds_rows: bool, blocked: int) -> str:
     if blocked:
         effects.append(f"{blocked:,} other {'session waits' if blocked == 1 else 'sessions wait'} for its locks")
     if any(table in ("events", "delayed") or table.endswith("outbox") for table in tables):
-        effects.append("the events that it has published are not delivered")
+        effects.append("the jobs that it has enqueued are not delivered")
     if tables:
         effects.append(f"its rows in {', '.join(tables[:MAX_LISTED])} stay locked")
     if holds_rows:

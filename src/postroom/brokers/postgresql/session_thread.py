@@ -392,7 +392,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         adopted, self._previous = liveness.adopt(connection, self._id, self._previous)
         adopted = [(claim, lane) for claim, lane in adopted if not lane.endswith(LINES)]
         if adopted and not self._previous:
-            # Fetching the events may wait for a locked table. Their workers go on as long as this is repeated in
+            # Fetching the events may wait for a locked table. Their handlers go on as long as this is repeated in
             # time.
             self._post(self._session.tell, lambda listener: listener.on_lease_extended(began + RECONNECT_GRACE))
             connection.give_up_at(began + SILENCE_WITH_KEYS * RECONNECT_GRACE)
@@ -432,7 +432,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         for queue, seen in self._incomplete.items():
             if previous.get(queue) == seen:
                 log.warning(
-                    "events of %s were in none of its lines, as after a partial restore; they are ready again", queue
+                    "jobs of %s were in none of its lines, as after a partial restore; they are ready again", queue
                 )
                 self.keyed[queue].store.discard()
             self.keyed[queue].arrived()

@@ -110,9 +110,7 @@ class Sweep:
         for lane, number in broken.fetchall():
             _repair(connection, lane)
             ready.add(lane)
-            text = (
-                "%d events of %s were out of every consumer's reach, as after a partial restore; they are ready again"
-            )
+            text = "%d jobs of %s were out of every worker's reach, as after a partial restore; they are ready again"
             log.warning(text, number, queue_of(lane))
         return ready
 

@@ -226,8 +226,8 @@ def _any_row(execute: Execute, statement: str, values: Sequence[Any]) -> bool:
     rows = execute(statement, values)
     if rows < 0:
         raise OutboxError(
-            "the connection does not report what its statements have written, so the event may be missing: roll the "
-            "transaction back, and publish outside pipeline mode"
+            "the connection does not report what its statements have written, so the job may be missing: roll the "
+            "transaction back, and enqueue outside pipeline mode"
         )
     return rows > 0
 

@@ -465,8 +465,8 @@ class Turn:
             found = self._find_locked()
             for seq in found:
                 log.warning(
-                    "%s: another transaction has locked the row of a finished event (postroom.events, seq %d). The"
-                    " event stays in hand until that transaction ends",
+                    "%s: another transaction has locked the row of a finished job (postroom.events, seq %d). The"
+                    " worker keeps the job until that transaction ends",
                     queue_of(self._settled[seq].lane),
                     seq,
                 )
@@ -524,7 +524,7 @@ class Turn:
                     raise
                 change.error = faults.failure(error, self._server)
                 if change.moves is None:
-                    log.warning("a change to an event or a reply was not stored: %s", change.error)
+                    log.warning("a change to a job or a reply was not stored: %s", change.error)
                 else:
                     lane = self._keep_claimed(change.moves)
                     self._subscriptions[queue_of(lane.name)].claimed(1, 0, lane.urgent)

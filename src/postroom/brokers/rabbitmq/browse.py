@@ -139,7 +139,7 @@ class Browser:
         await self.channel.call("basic_qos", prefetch_count=self._prefetch)
         if ready and not self._arrived and silence > STALL_TIMEOUT:
             raise BrokerError(
-                f"the RabbitMQ queue {queue!r} has more events and has not handed one out for {silence:.0f} seconds"
+                f"the RabbitMQ queue {queue!r} has more jobs and has not handed one out for {silence:.0f} seconds"
             )
         return ready + len(self._arrived), consumers
 

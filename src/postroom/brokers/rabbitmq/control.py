@@ -180,7 +180,7 @@ async def move_out(
     try:
         await cancelled.read()
     except NotPermitted as error:
-        log.warning("%s: events that were cancelled while they waited are moved too, and may run: %s", queue, error)
+        log.warning("%s: jobs that were cancelled while they waited are moved too, and may run: %s", queue, error)
 
     async def take(due: Callable[[Seen], float | None], dead: bool, page: list[Seen]) -> list[SweepAction]:
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]

@@ -121,7 +121,7 @@ async def _check_room(connection: Connection, rungs: int, missing: int) -> None:
     if (free := await room(connection, needed)) < needed:
         raise BrokerError(
             f"delays of {2 ** (rungs - 1):,} s and more need {missing} more delay queues, and {SPARE_QUEUES} places"
-            f" must stay free for consumers, but the virtual host's limit max-queues leaves room for {free}:"
+            f" must stay free for workers, but the virtual host's limit max-queues leaves room for {free}:"
             f" have it raised by {needed - free}, delete unused queues, or use a shorter delay"
         )
 

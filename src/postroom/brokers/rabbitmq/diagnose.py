@@ -78,13 +78,13 @@ def adopted_queues(
 def weaker_promises(queue: str, form: str) -> Finding:
     if form == adopted.CLASSIC:
         weaker = (
-            "it is a classic queue: its waiting events are on one node only and may be lost in a power cut, and"
-            " events that a consumer returns, as at a restart, move to the end of the queue"
+            "it is a classic queue: its waiting jobs are on one node only and may be lost in a power cut, and"
+            " jobs that a worker returns, as at a restart, move to the end of the queue"
         )
     else:
         weaker = (
-            "it is a quorum queue without Postroom's arguments: RabbitMQ 4 deletes an event that is returned more"
-            f" than 20 times, so a consumer moves an event that was returned {adopted.MAX_RETURNS} times to the end"
+            "it is a quorum queue without Postroom's arguments: RabbitMQ 4 deletes a job that is returned more"
+            f" than 20 times, so a worker moves a job that was returned {adopted.MAX_RETURNS} times to the end"
             " of the queue; other programs that read the queue do not"
         )
     if_empty = "--if-empty " if form == adopted.CLASSIC else ""  # quorum queues do not support it
@@ -179,15 +179,15 @@ async def hazards(connection: Connection, unchecked: list[str]) -> list[Problem]
             return [policies.hazard("max-queues", what)]
         if deleted := await expiry.deleted_rung(connection):
             what = (
-                f"the delay queue {deleted} was deleted, with any delayed events and retries in it; usually a policy"
+                f"the delay queue {deleted} was deleted, with any delayed jobs and retries in it; usually a policy"
                 " sets expires. Once that is changed, postroom declare makes the queue again"
             )
             return [policies.hazard("expires on delay queues", what)]
         if blocked := await probes.blocked(connection):
             what = (
-                f"delayed events and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"
+                f"delayed jobs and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"
                 f" a probe within {probes.TIMEOUT:.0f} s; usually one queue has reached a policy's max-length and"
-                " refuses its due events, or a policy sets dead-letter-routing-key"
+                " refuses its due jobs, or a policy sets dead-letter-routing-key"
             )
             return [Problem(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
     except BrokerError as error:

@@ -49,7 +49,7 @@ def encode(message: Message, headers: Mapping[str, Header] | None = None, limit:
     exceed ``limit`` bytes or AMQP cannot carry them."""
     event_id = message.id.encode()
     if len(event_id) > 255:
-        raise ValueError(f"the event's id {message.id[:40]!r}… is longer than 255 bytes")
+        raise ValueError(f"the job's id {message.id[:40]!r}… is longer than 255 bytes")
     seconds = _SECONDS.pack(min(max(0, int(message.published)), 2**63 - 1))
     if not message.headers and not headers:
         moment = _PLAIN_REST.pack(message.published, _PERSISTENT[0], len(event_id))

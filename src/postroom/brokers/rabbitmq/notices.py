@@ -77,7 +77,7 @@ async def ask(connection: Connection, question: Question, seconds: float, take: 
         while answered != consumers and time.monotonic() < until:
             if connection.blocked:
                 raise BrokerError(
-                    "RabbitMQ is low on memory or disk and has stopped all publishers, the consumers' answers too: "
+                    "RabbitMQ is low on memory or disk and has stopped all publishers, the workers' answers too: "
                     "rabbitmq-diagnostics alarms"
                 )
             for _, _, body, _, _ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
@@ -89,10 +89,10 @@ async def ask(connection: Connection, question: Question, seconds: float, take: 
         return  # no consumer has ever been connected
     except NotPermitted as error:
         raise BrokerError(
-            f"this account may not ask the consumers, as it may not write to {topology.CONTROL} ({error})"
+            f"this account may not ask the workers, as it may not write to {topology.CONTROL} ({error})"
         ) from error
     except ChannelClosed as error:
-        raise BrokerError(f"the consumers cannot be asked: {error}") from error
+        raise BrokerError(f"the workers cannot be asked: {error}") from error
 
 
 async def publish_cancelled(connection: Connection, queue: str, event_id: str) -> None:

@@ -25,8 +25,8 @@ NEARLY_FULL: Final = 0.8
 REMEDY: Final = "take Postroom's queues out of its pattern, or override it: postroom help harmful-policy"
 
 LIMITS: Final = {
-    "max-queues": "no further consumer can start, and no new queue or longer delay can be used",
-    "max-connections": "no further process can publish or consume, and retries wait",
+    "max-queues": "no further worker can start, and no new queue or longer delay can be used",
+    "max-connections": "no further process can enqueue or run jobs, and retries wait",
 }
 
 _COLUMNS: Final = (
@@ -70,27 +70,25 @@ def _lengths(effect: str) -> dict[str, Rule]:
     }
 
 
-_EXPIRES: Final = {
-    "expires": Rule("RabbitMQ deletes the queue with its events when it has no consumer for that long")
-}
+_EXPIRES: Final = {"expires": Rule("RabbitMQ deletes the queue with its jobs when it has no worker for that long")}
 _DROP_HEAD: Final = {
     "overflow": Rule(
-        "RabbitMQ then dead-letters without confirms, so a failing node can lose the events that it is moving",
+        "RabbitMQ then dead-letters without confirms, so a failing node can lose the jobs that it is moving",
         applies=lambda value, row: value == "drop-head",
     )
 }
 _CONSUMED: Final = {
-    "delayed-retry-type": Rule("events that a consumer returns come after later ones, so order_by does not hold"),
+    "delayed-retry-type": Rule("jobs that a worker returns come after later ones, so order_by does not hold"),
     "consumer-timeout": Rule(
-        "RabbitMQ hands an event out again when a job takes longer than these milliseconds",
+        "RabbitMQ hands a job out again when a job takes longer than these milliseconds",
         _never,
         lambda value, row: value < 1000 * DEFAULT_TIMEOUT,
     ),
 }
 _WITHOUT_DEAD_LETTERS: Final = {
     **_EXPIRES,
-    **_lengths("when the queue is full, RabbitMQ deletes its oldest events, unless overflow is reject-publish"),
-    "message-ttl": Rule("RabbitMQ deletes events that have waited for longer"),
+    **_lengths("when the queue is full, RabbitMQ deletes its oldest jobs, unless overflow is reject-publish"),
+    "message-ttl": Rule("RabbitMQ deletes jobs that have waited for longer"),
 }
 
 RULES: Final[dict[str, dict[str, Rule]]] = {
@@ -98,17 +96,17 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_EXPIRES,
         **_DROP_HEAD,
         **_CONSUMED,
-        **_lengths("a full queue refuses publishes, and its due events hold up the delays and retries of all queues"),
-        "message-ttl": Rule("events that have waited for longer become dead letters"),
+        **_lengths("a full queue refuses new jobs, and its due jobs hold up the delays and retries of all queues"),
+        "message-ttl": Rule("jobs that have waited for longer become dead letters"),
         "delivery-limit": Rule(
-            "an event that is returned more often, as at restarts, becomes a dead letter", _never, _is_limited
+            "a job that is returned more often, as at restarts, becomes a dead letter", _never, _is_limited
         ),
     },
     "adopted queues": {
         **_WITHOUT_DEAD_LETTERS,
         **_CONSUMED,
         "delivery-limit": Rule(
-            "RabbitMQ deletes an event that is returned more often, as at restarts",
+            "RabbitMQ deletes a job that is returned more often, as at restarts",
             lambda value, row: value <= adopted.MAX_RETURNS,
             lambda value, row: _is_limited(value, row) and row.get("type") == "quorum",
         ),
@@ -116,19 +114,19 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
     "dead letters": {
         **_WITHOUT_DEAD_LETTERS,
         "delivery-limit": Rule(
-            "RabbitMQ deletes events that other programs read and return more often", _never, _is_limited
+            "RabbitMQ deletes jobs that other programs read and return more often", _never, _is_limited
         ),
     },
     "delay queues": {
         **_EXPIRES,
         **_DROP_HEAD,
-        **_lengths("a full delay queue refuses delayed events, and retries become dead letters"),
+        **_lengths("a full delay queue refuses delayed jobs, and retries become dead letters"),
         "message-ttl": Rule(
-            "longer delays end early, so consumers must delay those events again",
+            "longer delays end early, so workers must delay those jobs again",
             _never,
             lambda value, row: value < row["arguments"].get("x-message-ttl", 0),
         ),
-        "dead-letter-routing-key": Rule("delayed events and retries do not reach their queues any more"),
+        "dead-letter-routing-key": Rule("delayed jobs and retries do not reach their queues any more"),
     },
 }
 """The rules for each kind of queue, by the policy's key."""

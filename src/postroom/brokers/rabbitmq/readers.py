@@ -27,7 +27,7 @@ class QueueLocked(BrokerError):
 
     def __init__(self, name: str) -> None:
         super().__init__(
-            f"another program is looking at the RabbitMQ queue {name!r} and hides its events meanwhile, so the answer"
+            f"another program is looking at the RabbitMQ queue {name!r} and hides its jobs meanwhile, so the answer"
             " would be incomplete: try again when it is done"
         )
 

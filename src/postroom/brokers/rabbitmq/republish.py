@@ -71,7 +71,7 @@ class Republisher:
                     self._refusals[first] = self._refusals.get(first, 0) + 1
                     if self._refusals[first] >= MAX_NACKS:
                         raise
-                self._warn_once(f"an event of {delivery.queue!r} cannot be put back: {error}")
+                self._warn_once(f"a job of {delivery.queue!r} cannot be put back: {error}")
                 await asyncio.wait([subscription.void], timeout=next(backoff))
             else:
                 self._refusals.pop(first, None)
@@ -87,7 +87,7 @@ class Republisher:
         if not subscription.holds(delivery.tag):
             return False
         if subscription.is_near_limit(delivery):
-            text = "%s %s stays with this consumer, because RabbitMQ may delete it if it is returned again: %s"
+            text = "%s %s stays with this worker, because RabbitMQ may delete it if it is returned again: %s"
             log.error(text, delivery.queue, delivery.message.id, why)
             return False
         if subscription.form is not None:

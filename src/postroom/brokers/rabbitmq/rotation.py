@@ -120,7 +120,7 @@ class CarefulReader:
 
 
 def _risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
-    cause = f"{obstacle}, so each read of the RabbitMQ queue {queue!r} counts as a delivery of its events"
+    cause = f"{obstacle}, so each read of the RabbitMQ queue {queue!r} counts as a delivery of its jobs"
     if has_limit:
         return f"{cause}, and its policy's delivery-limit would delete them: read it when copies can be published"
     return f"{cause}, which a policy with delivery-limit would delete: set management, so that Postroom can check"
@@ -224,7 +224,7 @@ class _Rotation:
                 await self._keep(waiting[start : start + PAGE_SIZE])
             if not ready and len(self._refused) == len(waiting):
                 raise BrokerError(
-                    f"the RabbitMQ queue {self._queue!r} refuses the copies of {len(waiting):,} events, so this read"
+                    f"the RabbitMQ queue {self._queue!r} refuses the copies of {len(waiting):,} jobs, so this read"
                     " counts as a delivery of them, and a policy's delivery-limit would delete them: raise the"
                     " queue's length limit before you read it again"
                 )

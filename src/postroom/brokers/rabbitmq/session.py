@@ -109,7 +109,7 @@ class RabbitMQSession(Session):
             try:
                 await self._cancelled.read()
             except NotPermitted as error:
-                self._warn_once(f"events that were cancelled while they waited may run: {error}")
+                self._warn_once(f"jobs that were cancelled while they waited may run: {error}")
         except BaseException:
             connection.abort("the connection could not be prepared")
             raise
@@ -145,7 +145,7 @@ class RabbitMQSession(Session):
     def _lose_all(self) -> None:
         """Aborts the extra connections, and invalidates all subscriptions and their deliveries, after the first
         connection has ended."""
-        self._extra.abort("the consumer's first connection was lost")
+        self._extra.abort("the worker's first connection was lost")
         for subscription in self._subscriptions.values():
             subscription.lose()
             if isinstance(subscription, Shard):
@@ -384,7 +384,7 @@ class RabbitMQSession(Session):
         subscription = self._subscriptions[queue]
         channel = subscription.lose()
         if channel is not None:
-            self.taken_back(subscription, channel, "it delivered nothing although events waited")
+            self.taken_back(subscription, channel, "it delivered nothing although jobs waited")
 
     def realign(self, subscription: Subscription, fresh: bool = False) -> None:
         self._background.start(self._align(subscription, fresh))
@@ -419,9 +419,7 @@ class RabbitMQSession(Session):
             if not subscription.unresponsive and (not connection.alive or connection.closing):
                 return
             # This queue alone cannot be consumed, perhaps for a while.
-            self._warn_once(
-                f"the queue {subscription.unresponsive or subscription.queue!r} cannot be consumed: {error}"
-            )
+            self._warn_once(f"the queue {subscription.unresponsive or subscription.queue!r} cannot be read: {error}")
             channel = subscription.lose()
             if channel is not None and channel.open:  # RabbitMQ would go on delivering to it
                 self.taken_back(subscription, channel, str(error))
@@ -458,7 +456,7 @@ class RabbitMQSession(Session):
             return
         outlasted = "delivery acknowledgement" in why and "timed out" in why
         log.warning(
-            "%s: RabbitMQ took the queue %r from this consumer, which subscribes again: %s%s",
+            "%s: RabbitMQ took the queue %r from this worker, which subscribes again: %s%s",
             self.name,
             queue,
             why,
@@ -530,7 +528,7 @@ class RabbitMQSession(Session):
             try:
                 await self._probe(members)
             except (BrokerError, SettingsError) as error:
-                self._warn_once(f"the queue {members!r} cannot be consumed, so shards are not shared fairly: {error}")
+                self._warn_once(f"the queue {members!r} cannot be read, so shards are not shared fairly: {error}")
             else:
                 self._probed.remove(share)
                 share.unresponsive = False
@@ -561,7 +559,7 @@ class RabbitMQSession(Session):
         answer = self.listener.on_question(notice)
         if address:
             reply = Reply({}, msgspec.json.encode(answer))
-            self._background.start(self._republisher.reply(address, "", reply, "a question to consumers"))
+            self._background.start(self._republisher.reply(address, "", reply, "a question to workers"))
 
     async def _poll_pauses(self) -> None:
         while True:
@@ -579,7 +577,7 @@ class RabbitMQSession(Session):
             if paused is None:
                 marker = topology.marker(subscription.queue)
                 self._warn_once(
-                    f"this account may not read {marker!r}, so its queue is consumed also while it is paused"
+                    f"this account may not read {marker!r}, so its queue's jobs run even while it is paused"
                 )
             subscription.paused = paused or False
             for shard in self._shards(subscription.queue):

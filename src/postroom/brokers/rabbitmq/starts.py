@@ -152,11 +152,11 @@ class StartNotes:
         if str(error) != self._warned:
             self._warned = str(error)
             if isinstance(error, _Alarm):
-                effect = "An event that starts now may run again if this consumer is killed"
+                effect = "A job that starts now may run again if this worker is killed"
             elif _is_forbidden(error):
-                effect = "Every redelivered event counts as started"
+                effect = "Every redelivered job counts as started"
             else:
-                effect = "Its events wait meanwhile"
+                effect = "Its jobs wait meanwhile"
             log.warning("the starts of %s cannot be recorded or read: %s. %s", self._queue, error, effect)
 
 

@@ -27,7 +27,7 @@ HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds reset
 
 
 # RabbitMQ redelivers an event that is not acknowledged within consumer_timeout. We ask for the largest value that
-# every version accepts, in milliseconds, so that only the worker's own time limit ends a job.
+# every version accepts, in milliseconds, so that only the handler's own time limit ends a job.
 CONSUMER_TIMEOUT: Final = 2**31 - 1
 DEFAULT_TIMEOUT: Final = 1800.0  # seconds: RabbitMQ's own setting. A client cannot read it
 LIFTED_SINCE: Final = (4, 3)  # from this version on, a consumer may set its own
@@ -37,7 +37,7 @@ _SETTING: Final = (
     " day) and restart the node, or, from RabbitMQ 3.12 on, set a policy with consumer-timeout"
 )
 TIMEOUT_ADVICE: Final = (
-    f". A job took longer than that. It goes on, and its outcome counts when the event comes back; {_SETTING}"
+    f". A job took longer than that. It goes on, and its outcome counts when it comes back; {_SETTING}"
 )
 
 
@@ -529,6 +529,6 @@ def in_hand_limit(version: str) -> InHandLimit | None:
         return None
     return InHandLimit(
         DEFAULT_TIMEOUT,
-        f"RabbitMQ {version} hands an event out again that is in hand for longer than its consumer_timeout, which is"
-        f" 30 minutes unless you have raised it: {_SETTING}, or give the worker a lower timeout",
+        f"RabbitMQ {version} hands a job out again that a worker holds for longer than its consumer_timeout, which is"
+        f" 30 minutes unless you have raised it: {_SETTING}, or give the job a lower timeout",
     )

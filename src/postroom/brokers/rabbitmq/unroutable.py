@@ -64,7 +64,7 @@ async def recover(
                         )
                     done = await delays.count_unroutable(connection), mine
         except FAILURES as error:
-            log.warning("delayed events whose queue exists again are not in it yet: %s; trying again", error)
+            log.warning("delayed jobs whose queue exists again are not in it yet: %s; trying again", error)
         misses = misses + 1 if waiting is None else 0
         await asyncio.sleep(random.uniform(0.5, 1.5) * backoff(misses + 1, CHECK_INTERVAL, 1.0, MAX_CHECK_INTERVAL))
 
@@ -153,7 +153,7 @@ async def _free(connection: Connection) -> None:
     await channel.call("exchange_delete", exchange=SINCE_START)
     await declare_all(connection, [delays.FREED])
     if missing:
-        log.warning("delayed events of queues that do not exist stopped others, and wait apart: %s", sorted(missing))
+        log.warning("delayed jobs of queues that do not exist stopped others, and wait apart: %s", sorted(missing))
 
 
 @asynccontextmanager

@@ -29,7 +29,7 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
     mine = WakeSocket(database)
     try:
         if mine.address is None:
-            raise BrokerError(f"the consumers cannot be asked: there is no socket for their answers ({mine.trouble})")
+            raise BrokerError(f"the workers cannot be asked: there is no socket for their answers ({mine.trouble})")
         queue, event, how = answers.fields(question)
         datagram = ASKING + "\0".join((mine.address, how, queue, event)).encode()
         until = time.monotonic() + seconds

@@ -22,7 +22,7 @@ class Lost(BrokerError):
 
     def __init__(self) -> None:
         super().__init__(
-            f"this consumer's session has ended: the process did not run for {LEASE:g} s, or the database has crashed"
+            f"this worker's session has ended: the process did not run for {LEASE:g} s, or the database has crashed"
             " or was replaced"
         )
 

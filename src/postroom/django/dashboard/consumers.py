@@ -91,7 +91,7 @@ def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
     running = sum(report.started for report in reports)
     rate = sum(report.rate for report in reports)
     if remarks:
-        level, status = "critical", "cannot consume"
+        level, status = "critical", "cannot run jobs"
     elif any(report.stopping for report in reports):
         level, status = "warning", "stopping"
     elif any(each.growth for each in executors):

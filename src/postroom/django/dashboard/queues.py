@@ -73,7 +73,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "flow_queue": flow_queue_of_signals(queue) if flow_queue_of_signals(queue) in states else "",
         "at": snapshot.at,
     }
-    if row["status"] == "no consumers" and not problems:
+    if row["status"] == "no workers" and not problems:
         context |= {
             "verdict": "This queue has no workers. Its jobs wait until one starts.",
             "level": row["level"],

@@ -136,9 +136,9 @@ def _status(group: QueueGroup) -> tuple[str, str]:
     if held_for := max(part.held_for for part in group.parts):
         return "warning", f"held for {span(held_for)}"
     if any(each.ready and not each.consumers for each in figures):
-        return "warning", "no consumers"
+        return "warning", "no workers"
     if not any(each.consumers for each in figures):
-        return "neutral", "no consumers"
+        return "neutral", "no workers"
     is_busy = any(each.ready or each.in_hand or (each.rate or 0.0) >= BUSY_RATE for each in figures)
     return ("running", "active") if is_busy or any(part.put_off for part in group.parts) else ("neutral", "idle")
 
@@ -163,10 +163,17 @@ def _problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[str, A
     }
 
 
+_LABELS = {
+    CheckState.BACKLOG_BURST: "backlog",
+    CheckState.BACKLOG_STEADY: "backlog",
+    CheckState.NO_CONSUMERS: "no workers",
+    CheckState.NOT_CONSUMING: "cannot run jobs",
+}
+
+
 def _label(problem: Problem) -> str:
-    """Returns a short label for the problem, such as ``no consumers``."""
-    backlog = problem.state in (CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY)
-    return "backlog" if backlog else problem.state.replace("-", " ")
+    """Returns a short label for the problem, such as ``no workers``."""
+    return _LABELS.get(problem.state, problem.state.replace("-", " "))
 
 
 def _as_typed(command: str) -> str:

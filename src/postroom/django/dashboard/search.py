@@ -241,12 +241,12 @@ def _apply(request: HttpRequest, name: str, given: dict[str, str]) -> HttpRespon
             try:
                 number = apply_action(watched.broker, name, queue, marks)
             except PostroomError as error:  # perhaps nobody waits for the answer any more
-                record(request, name, queue, f"{done} events of {queue}, but not all: {error}")
+                record(request, name, queue, f"{done} jobs of {queue}, but not all: {error}")
                 raise
             finally:
                 watched.forget(queue)
                 connections.close_all()  # this thread's, which may have changed flows
-            record(request, name, queue, f"{done} {counted(number)} of {queue}")
+            record(request, name, queue, f"{done} {counted(number, 'job')} of {queue}")
             total += number
         return total
 

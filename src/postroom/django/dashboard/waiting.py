@@ -32,7 +32,7 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         event = request.POST.get("cancel", "")
         if "retry_all" in request.POST:
             number = retry_failed_events(broker, queue)
-            record(request, "retry", queue, f"made {counted(number)} of {queue} due")
+            record(request, "retry", queue, f"made {counted(number, 'job')} of {queue} due")
         elif retried := request.POST.get("retry"):
             if retry_delayed_event(broker, queue, retried):
                 record(request, "retry", queue, f"made {safe(retried)} of {queue} due")

@@ -110,12 +110,12 @@ def watch() -> Watch:
 
 
 def _load_handlers() -> Problem | None:
-    """Imports the workers, which declare when a queue is too slow. Returns a problem if that fails, because then no
+    """Imports the handlers, which declare when a queue is too slow. Returns a problem if that fails, because then no
     consumer can start either."""
     try:
         extend.current().registry.import_handlers()
     except Exception as error:
-        log.exception("the workers cannot be imported")
-        what = f"they cannot be imported, so no consumer can start: {describe_import_error(error)}"
+        log.exception("the jobs cannot be imported")
+        what = f"their code cannot be imported, so no worker can start: {describe_import_error(error)}"
         return Problem(Level.CRITICAL, CheckState.CANNOT_CHECK, "workers", what, "postroom doctor")
     return None

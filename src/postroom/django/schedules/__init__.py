@@ -4,4 +4,4 @@ from collections.abc import Callable
 from typing import Any
 
 payload_checks: dict[str, Callable[[Any], None]] = {}
-"""Validators by queue name. Each raises WrongPayload for a payload of the right type that the worker cannot use."""
+"""Validators by queue name. Each raises WrongPayload for a payload of the right type that the handler cannot use."""

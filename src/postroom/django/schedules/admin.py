@@ -15,7 +15,7 @@ from .models import Schedule
 
 
 def queues() -> list[tuple[str, str]]:
-    """Returns the choices: all queues, including those that only a worker declares, or that only a schedule still
+    """Returns the choices: all queues, including those that only a handler declares, or that only a schedule still
     names."""
     import_handlers()
     names = {*current().registry.queues, *Schedule._default_manager.values_list("queue", flat=True)}
@@ -57,12 +57,12 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
             with self._reporting(request, schedule):
                 schedule.save(update_fields=["enabled"])
 
-    @admin.action(description="Publish an event now", permissions=["change"])
+    @admin.action(description="Enqueue a job now", permissions=["change"])
     def publish_now(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
         for schedule in schedules:
             with self._reporting(request, schedule):
                 schedule.publish()
-                self.message_user(request, f"{schedule}: published to {schedule.queue}", messages.SUCCESS)
+                self.message_user(request, f"{schedule}: enqueued in {schedule.queue}", messages.SUCCESS)
 
     @contextmanager
     def _reporting(self, request: HttpRequest, schedule: Schedule) -> Iterator[None]:

@@ -40,7 +40,7 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
     problem = schedule.problem
     try:
         times = str(schedule.times())
-    except DeclarationError as error:  # the worker notices it only when the schedule is due
+    except DeclarationError as error:  # the handler notices it only when the schedule is due
         times, problem = schedule.every, problem or f"DeclarationError: {error}"
     latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
     following = following if schedule.enabled else None

@@ -115,7 +115,7 @@ class Schedule(models.Model):
         if kwargs.get("update_fields") is not None:
             kwargs["update_fields"] = {*kwargs["update_fields"], "next"}
         with transaction.atomic(using):
-            # The worker may have published an event since this object was read.
+            # The handler may have published an event since this object was read.
             stored = type(self)._default_manager.using(using).select_for_update().filter(pk=self.pk).first()
             if stored is not None:
                 self.next, self.latest = stored.next, stored.latest

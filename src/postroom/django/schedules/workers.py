@@ -1,7 +1,7 @@
 """Publishes the events of the schedules.
 
 The next time of a schedule is stored in the same transaction as its events, which go through the outbox. So each
-event is published once, however often this worker is killed.
+event is published once, however often this handler is killed.
 
 ``QuerySet.update`` does not recalculate a schedule's next time, so its old times apply once more.
 """
@@ -22,7 +22,7 @@ from .models import Schedule
 log = logging.getLogger(__name__)
 
 AHEAD = timedelta(seconds=15)
-"""Events are published this early, with a delay, so that they are on time although the worker runs every 10 s."""
+"""Events are published this early, with a delay, so that they are on time although the handler runs every 10 s."""
 
 
 @assign_queue("schedules", every="10s", once=True)
@@ -46,7 +46,7 @@ def publish_events(_: Tick) -> None:
             # Tried again at the next call, until somebody has mended it. The others must not wait for that.
             changes = {"problem": problem_of(error)}
             if schedule.problem != changes["problem"]:
-                log.exception("the schedule %r cannot publish its events", schedule.name)
+                log.exception("the schedule %r cannot enqueue its jobs", schedule.name)
         Schedule._default_manager.filter(pk=schedule.pk).update(**changes)
 
 

@@ -93,22 +93,22 @@ def _charts(plan: Plan, job: str) -> list[tuple[str, str, list[Query]]]:
     deaths = f"sum by (queue) (increase(postroom_executors_died_total{{{chosen}}}[$__rate_interval]))"
     up = f"max(up{{{job}}})", "exporter"
     charts: list[tuple[str, str, list[Query]]] = [
-        ("Ready events", "short", [gauge("ready_events")]),
-        ("Consumed events", "ops", [(rate("attempts_total", more=',outcome="consumed"'), _QUEUE)]),
+        ("Ready jobs", "short", [gauge("ready_events")]),
+        ("Succeeded jobs", "ops", [(rate("attempts_total", more=',outcome="consumed"'), _QUEUE)]),
         ("Share of attempts that fail", "percentunit", [(f"{failing} / {rate('attempts_total')}", _QUEUE)]),
         ("Run time", "s", quantiles("consume_seconds")),
         ("Waiting time", "s", quantiles("wait_seconds")),
         ("Time to drain the backlog", "s", [gauge("clear_seconds")]),
         ("Dead letters", "short", [gauge("dead_letters")]),
-        ("Events in hand", "short", [gauge("in_hand_events")]),
-        ("Longest running event", "s", [gauge("longest_running_seconds")]),
-        ("Delayed events", "short", [gauge("delayed_events")]),
+        ("Jobs that workers hold", "short", [gauge("in_hand_events")]),
+        ("Longest running job", "s", [gauge("longest_running_seconds")]),
+        ("Delayed jobs", "short", [gauge("delayed_events")]),
         ("Waiting flows", "short", [gauge("waiting_flows")]),
-        ("Consumers", "short", [gauge("consumers")]),
+        ("Workers", "short", [gauge("consumers")]),
         ("Executors that died", "short", [(deaths, _QUEUE)]),
         ("Reachable", "bool_yes_no", [up, gauge("broker_up", "broker", "job", job)]),
     ]
     if plan.outbox:
         oldest = gauge("outbox_oldest_age_seconds", "{{database}}", "database", job)
-        charts.append(("Oldest event in the outbox", "s", [oldest]))
+        charts.append(("Oldest job in the outbox", "s", [oldest]))
     return charts

@@ -46,14 +46,12 @@ def scaler(deployment: str, secret: str, consumer: str, queues: list[str], targe
 def about_zero(queues: list[str]) -> str:
     """Returns a comment that says what a minimum of 0 replicas would do to these queues."""
     if any(registry.assignments()[queue].schedule is not None for queue in queues):
-        return "# Keep minReplicaCount above 0: only a running consumer publishes these queues' schedules.\n"
+        return "# Keep minReplicaCount above 0: only a running worker runs these queues' schedules.\n"
     if any(registry.assignments()[queue].options.dedicated for queue in queues):
-        return "# minReplicaCount may be 0, as long as another consumer runs to send the alerts.\n"
+        return "# minReplicaCount may be 0, as long as another worker runs to send the alerts.\n"
     if settings().alerts is not None:
-        return (
-            "# Keep minReplicaCount above 0: only consumers send alerts, and a queue without one causes an alert.\n"
-        )
-    return "# minReplicaCount may be 0, but the checks then report that these queues have no consumer.\n"
+        return "# Keep minReplicaCount above 0: only workers send alerts, and a queue without one causes an alert.\n"
+    return "# minReplicaCount may be 0, but the checks then report that these queues have no worker.\n"
 
 
 def authentication(secret: str) -> Manifest:

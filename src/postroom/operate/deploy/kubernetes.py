@@ -139,9 +139,9 @@ class Pods:
         grace, assignments = self._plan.grace, registry.assignments()
         usual = max(grace, DEFAULT_TIMEOUT)
         longer = [name for name in queues if (assignments[name].options.timeout or math.inf) > usual]
-        comment = f"# At shutdown, running events get {grace:g} s, and the pod {STOP_MARGIN} s more.\n"
+        comment = f"# At shutdown, running jobs get {grace:g} s, and the pod {STOP_MARGIN} s more.\n"
         if longer:
-            comment += f"# The workers of {', '.join(longer)} may need longer, and would start again: see --grace.\n"
+            comment += f"# The jobs of {', '.join(longer)} may need longer, and would start again: see --grace.\n"
         return comment
 
     def _named(self, program: str) -> str:
@@ -174,7 +174,7 @@ class Pods:
             container["readinessProbe"] = {**ready, "periodSeconds": 10, "timeoutSeconds": 5}
         pod: dict[str, Any] = {
             "terminationGracePeriodSeconds": self._plan.stop_timeout,
-            "shareProcessNamespace": True,  # the pod's first process then reaps what workers leave behind
+            "shareProcessNamespace": True,  # the pod's first process then reaps what handlers leave behind
             "enableServiceLinks": False,  # their variables would begin with POSTROOM_, like settings
             "containers": [container],
         }

@@ -143,7 +143,7 @@ def plan(
     application: in Django of the folder with ``manage.py``. ``with_secrets``: secrets in the environment are not
     refused, because the caller replaces them by references.
 
-    Raises DeclarationError if no queue has a worker, and SettingsError if the settings do not fit into files."""
+    Raises DeclarationError if no queue has a handler, and SettingsError if the settings do not fit into files."""
     module = load_application(app)
     current = settings()
     # The consumer of a flow's queue also serves its companions.
@@ -151,7 +151,9 @@ def plan(
     assignments = {queue: each for queue, each in registry.assignments().items() if queue not in companions}
     dedicated = [queue for queue, assignment in assignments.items() if assignment.options.dedicated]
     if not assignments:
-        raise DeclarationError(f"there is nothing to deploy: no queue of {app} has a worker. {NAME_THE_FACTORY}")
+        raise DeclarationError(
+            f"there is nothing to deploy: no queue of {app} has a job or a handler. {NAME_THE_FACTORY}"
+        )
     if not with_secrets:
         _refuse_secrets(current)
     broker = new_broker(current.broker, current.secrets)

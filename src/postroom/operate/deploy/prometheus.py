@@ -8,36 +8,36 @@ from .plan import Plan
 from .systemd import command_line, service
 
 _PROBLEMS = {
-    CheckState.STUCK: "events wait, and none is finished",
-    CheckState.FAILING: "its worker fails with every event",
-    CheckState.NEEDS_NEWER_CODE: "events wait for newer code than its workers have",
+    CheckState.STUCK: "jobs wait, and none is finished",
+    CheckState.FAILING: "every job fails",
+    CheckState.NEEDS_NEWER_CODE: "jobs wait for newer code than its workers have",
     CheckState.NO_CONSUMERS: "no process_queue runs for it",
     CheckState.NO_QUEUE: "it does not exist in the broker",
-    CheckState.NOT_CONSUMING: "a consumer is connected, but does not process events",
-    CheckState.OTHER_PROJECT: "another project consumes it too",
-    CheckState.NO_ANSWER: "a consumer does not answer",
+    CheckState.NOT_CONSUMING: "a worker is connected, but does not run jobs",
+    CheckState.OTHER_PROJECT: "another project's workers serve it too",
+    CheckState.NO_ANSWER: "a worker does not answer",
     CheckState.NO_FIGURES: "the broker has no numbers of it",
-    CheckState.BACKLOG_BURST: "many events came at once, and will take too long",
-    CheckState.BACKLOG_STEADY: "more events arrive than are finished",
-    CheckState.LONG_RUNNING: "an event runs for too long",
+    CheckState.BACKLOG_BURST: "many jobs came at once, and will take too long",
+    CheckState.BACKLOG_STEADY: "more jobs arrive than are finished",
+    CheckState.LONG_RUNNING: "a job runs for too long",
     CheckState.DEAD_LETTERS: "there are dead letters",
     CheckState.PAUSED: "it is paused",
-    CheckState.STOPPING: "its only consumer is stopping",
-    CheckState.SLOW: "its worker has become slower",
-    CheckState.DROPPED: "its events expire before they run",
-    CheckState.RETRYING: "its worker only ever raises Retry",
+    CheckState.STOPPING: "its only worker is stopping",
+    CheckState.SLOW: "its jobs have become slower",
+    CheckState.DROPPED: "its jobs expire before they run",
+    CheckState.RETRYING: "a job only ever raises Retry",
     CheckState.OFTEN_FAILING: "a high share of its attempts fails",
     CheckState.OLD_PAUSE: "it has been paused for a long time",
     CheckState.SCHEDULE_LATE: "the schedule is late",
-    CheckState.SCHEDULE_BROKEN: "the schedule cannot publish its events",
+    CheckState.SCHEDULE_BROKEN: "the schedule cannot enqueue its jobs",
     CheckState.FLOWS_WAITING: "flows wait far longer than usual",
     CheckState.MEMORY_GROWS: "the memory of an executor keeps growing",
     CheckState.CUT_OFF: "shutdowns keep cutting off a job",
     CheckState.DISK_FULL: "the disk is nearly full",
     CheckState.OPEN_TRANSACTION: "a transaction has been left open",
     CheckState.NO_WRITES: "the broker refuses writes",
-    CheckState.HARMFUL_POLICY: "a policy or limit of RabbitMQ endangers events",
-    CheckState.DELAYS_BLOCKED: "delayed events and retries are held up",
+    CheckState.HARMFUL_POLICY: "a policy or limit of RabbitMQ endangers jobs",
+    CheckState.DELAYS_BLOCKED: "delayed jobs and retries are held up",
     CheckState.NO_LIVE_SERVER: "the live server does not answer",
     CheckState.NO_DATABASE: "the database cannot be reached",
     CheckState.UNDELIVERED_ALERT: "the webhook or the mail server does not accept them",
@@ -69,7 +69,7 @@ def text(plan: Plan) -> str:
     alerts.append(_alert("Crashes", crashes, what, "not-consuming"))
     if plan.outbox:
         late = f"postroom_outbox_oldest_age_seconds{job} > {OUTBOX_BOUNDS[1]:g}"
-        what = "events wait in the outbox of {{ $labels.database }}"
+        what = "jobs wait in the outbox of {{ $labels.database }}"
         alerts.append(_alert("OutboxLate", late, what, "outbox-late"))
         relays = f"postroom_relays{job} == 0"
         alerts.append(_alert("NoRelay", relays, "no relay runs for {{ $labels.database }}", "no-relay"))

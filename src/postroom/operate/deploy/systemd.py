@@ -5,14 +5,14 @@ import re
 from .plan import Plan
 
 _CONSUMER = """\
-# The consumer reports regularly that it works. If it hangs, systemd restarts it.
+# The worker reports regularly that it works. If it hangs, systemd restarts it.
 Type=notify
 NotifyAccess=main
 TimeoutStartSec=5min
 WatchdogSec=90
-# SIGTERM goes only to the consumer, which stops its executors. Then SIGKILL goes to all that are left.
+# SIGTERM goes only to the worker, which stops its executors. Then SIGKILL goes to all that are left.
 KillMode=mixed
-# If an executor runs out of memory, the consumer replaces it.
+# If an executor runs out of memory, the worker replaces it.
 OOMPolicy=continue
 """
 

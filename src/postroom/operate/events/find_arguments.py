@@ -82,7 +82,7 @@ class ArgumentFilter:
         return payload
 
     def _decoded(self, hit: SearchHit) -> Any:
-        """Returns the arguments as a worker would get them, but with masks for secrets, or else ``_MISSING``."""
+        """Returns the arguments as a handler would get them, but with masks for secrets, or else ``_MISSING``."""
         body = masked_json(hit.body or b"")
         try:
             if h.number(hit.headers, h.VERSION, 1) < self._queue.version:

@@ -64,7 +64,7 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
 
 class FlowEvent(Struct, frozen=True):
     """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
-    attempt, or why it is dead. ``progress``: what its worker says, if that runs. ``step``: the failed one."""
+    attempt, or why it is dead. ``progress``: what its handler says, if that runs. ``step``: the failed one."""
 
     state: EventState
     due: float = 0.0
@@ -82,7 +82,7 @@ class FlowEvent(Struct, frozen=True):
             case EventState.DEAD:
                 return error
             case EventState.RUNNING:
-                return f"its worker runs: {progress(self.progress)}" if self.progress else "its worker runs"
+                return f"it runs: {progress(self.progress)}" if self.progress else "it runs"
             case EventState.DELAYED:
                 return f"next attempt in {span(self.due)}, after {error}" if error else f"due in {span(self.due)}"
             case EventState.READY:

@@ -84,7 +84,7 @@ def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
         time.sleep(0.1)
         figures = old.figures(queue)
     if figures.consumers:
-        raise PostroomError(f"workers still consume {queue!r} from {old.url}: stop them, then run this again")
+        raise PostroomError(f"workers still serve {queue!r} from {old.url}: stop them, then run this again")
     return figures
 
 

@@ -384,7 +384,7 @@ class _Search:
     def finished(self, of_flows: list[str]) -> None:
         """Adds the matching attempts in the history as hits, newest first, and the history's gaps. If several states
         are searched, an event that is already listed is added again only for its latest success. ``of_flows`` are the
-        queues whose worker is a flow."""
+        queues whose handler is a flow."""
         query = self._query
         try:
             if query.text:

@@ -41,7 +41,7 @@ _DETAILS: Final = {Outcome.SUCCEEDED: "consumed", Outcome.FAILED: "buried"}
 
 class EventStory(Struct):
     """One event. ``now`` says how it stands, and is None if that is not known. ``attempts`` are the latest recorded
-    ones, oldest first. ``body`` is its payload and ``result`` what its worker has returned, if they are kept.
+    ones, oldest first. ``body`` is its payload and ``result`` what its handler has returned, if they are kept.
     ``parent`` is the queue and id of the event that has published it. ``gaps`` say what may be missing."""
 
     queue: str

@@ -35,7 +35,7 @@ GROWTH: Final = 10
 MAX_ERRORS: Final = 50
 """The number of errors that an incident remembers. Further ones cause no alert."""
 STILL_FAILING: Final = 20.0
-"""After an outage of a worker, it is reported as often failing only if its latest failure is at most this old."""
+"""After an outage of a handler, it is reported as often failing only if its latest failure is at most this old."""
 
 NOTHING_KNOWN: Final = (CheckState.NO_BROKER, CheckState.NO_WRITES)
 """The states of the broker that hide most other problems, and cause others, such as queues without a consumer."""

@@ -144,7 +144,7 @@ class Watcher:
         except PostroomError as error:
             self._failures, self._failure = self._failures + 1, first_line(str(error))
             if self._failures == 1:
-                log.warning("the consumers cannot agree who sends alerts, so some may come twice: %s", error)
+                log.warning("the workers cannot agree who sends alerts, so some may come twice: %s", error)
             if self._continues_alone() and not reported:
                 self._report(findings or self._checker.check())
         else:

@@ -8,7 +8,7 @@ from postroom.base.formatting import counted
 from postroom.base.policy.report import Bottleneck, ConsumerReport
 
 _REASONS: Final[dict[str, str]] = {
-    Bottleneck.DECLARED: "as its worker declares: raise concurrency= or processes= there",
+    Bottleneck.DECLARED: "as its job declares: raise concurrency= or processes= there",
     Bottleneck.PROCESS_QUEUE: "the default of process_queue: start postroom worker instead, which sizes itself",
     Bottleneck.POOL: "which fills the pool: raise --processes or --threads",
     Bottleneck.STARTING: "and gets more as long as that does not slow its jobs down: concurrency= skips that",

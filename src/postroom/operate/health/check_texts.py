@@ -15,7 +15,7 @@ SHARED_REMEDY: Final = "give one of them the setting namespace"
 
 def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tuple[str, str]:
     """Returns a sentence about a queue's state, and the command that shows more or solves the problem."""
-    waiting = counted(backlog(seen.ready, seen.reports))
+    waiting = counted(backlog(seen.ready, seen.reports), "job")
     seconds = f"{judgement.seconds or 0:,.0f} s"
     reports = [*seen.reports, *seen.stopping]
     running = checks.longest(reports)
@@ -23,13 +23,13 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
     occupant = main_occupant(reports)
     obstacle = f", because {occupied_by(occupant)}" if occupant else at_work
     if orphans := sum(report.orphans for report in reports):
-        obstacle += f"; a disconnected consumer may still be running {counted(orphans, 'task')}"
+        obstacle += f"; a disconnected worker may still be running {counted(orphans, 'task')}"
     show_running = f"postroom running {occupant.queue if occupant else queue}"
     match judgement.state:
         case CheckState.PAUSED:
             return f"it is paused, {waiting} waiting", f"postroom resume {queue}"
         case CheckState.NO_CONSUMERS:
-            return f"nobody consumes it, {waiting} waiting", f"postroom worker {queue}"
+            return f"no worker serves it, {waiting} waiting", f"postroom worker {queue}"
         case CheckState.DEAD_LETTERS:
             limit_note = f", above the limit of {bounds.dead:,}" if bounds.dead else ""
             return f"{counted(seen.dead, 'dead letter')}{limit_note}", f"postroom dead list {queue}"
@@ -42,18 +42,18 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
         case CheckState.FAILING:
             failures = always_failing(seen.failures)
             attempts = sum(failure.attempts for failure in failures)
-            what = f"its worker fails with every event: the last {attempts} attempts failed"
+            what = f"every job fails: the last {attempts} attempts failed"
             return f"{what}, the latest with {failures[0].error}", list_failures(queue, seen.dead, seen.delayed)
         case CheckState.NEEDS_NEWER_CODE:
-            return "events wait for newer code than its workers have", f"postroom peek {queue} --delayed"
+            return "jobs wait for newer code than its workers have", f"postroom peek {queue} --delayed"
         case CheckState.NOT_CONSUMING:
             sick = next(report for report in seen.reports if report.problem)
-            return f"{sick.consumer} does not consume: {sick.problem}", f"postroom queues {queue}"
+            return f"{sick.consumer} cannot run jobs: {sick.problem}", f"postroom queues {queue}"
         case CheckState.OTHER_PROJECT:
             other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
             return shared_with(other), SHARED_REMEDY
         case CheckState.NO_ANSWER:
-            answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'consumer')} answered"
+            answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'worker')} answered"
             others = "the others hang, or have lost the broker"
             return (
                 f"{waiting} waiting, and {answered} within {REPORT_TIMEOUT:g} s: {others}",
@@ -64,7 +64,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
         case CheckState.STARTING:
             return f"{waiting} waiting, and none has ended yet, after {seconds}{obstacle}", show_running
         case CheckState.STOPPING:
-            return "its consumer is stopping, and no other consumes it", f"postroom queues {queue}"
+            return "its worker is stopping, and no other serves it", f"postroom queues {queue}"
         case CheckState.LONG_RUNNING if running is not None:
             where = next(each.consumer for each in reports if running in each.running)
             return f"{how_long(running)}, in {where}", f"postroom running {queue}"
@@ -73,7 +73,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
     if held_for := max((report.held_for for report in seen.reports), default=0.0):
         return f"{waiting} waiting, because a job's Retry holds the queue for another {span(held_for)}", ""
     clear = f", clear in about {seconds}" if judgement.seconds else ""
-    return f"{waiting} waiting{clear}, {counted(seen.consumers, 'consumer')}{at_work}", ""
+    return f"{waiting} waiting{clear}, {counted(seen.consumers, 'worker')}{at_work}", ""
 
 
 def list_failures(queue: str, dead: int, delayed: int | None) -> str:
@@ -84,7 +84,9 @@ def list_failures(queue: str, dead: int, delayed: int | None) -> str:
 
 
 def occupied_by(occupant: Occupant) -> str:
-    return f"its pool is occupied by {counted(occupant.events)} of {occupant.queue}: {how_long(occupant.longest)}"
+    return (
+        f"its pool is occupied by {counted(occupant.events, 'job')} of {occupant.queue}: {how_long(occupant.longest)}"
+    )
 
 
 def how_long(running: Running) -> str:
@@ -97,5 +99,6 @@ def shared_with(other: ConsumerReport) -> str:
     """Returns a sentence about a consumer of another project, which ``stranger`` has found."""
     code = ", ".join(other.project[:3]) + (" …" if len(other.project) > 3 else "")
     return (
-        f"another project consumes it too, so each gets events of the other: {other.consumer}, with the code {code}"
+        f"another project's workers serve it too, so each gets jobs of the other: {other.consumer},"
+        f" with the code {code}"
     )

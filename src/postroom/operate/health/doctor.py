@@ -293,14 +293,14 @@ def _declared(state: ListedQueue) -> Iterator[Finding]:
         )
         return
     if name not in current().registry.assignments:
-        what = "no worker of this application is assigned to it"
-        yield Finding.warning(about, what, f'@assign_queue("{name}"), unless another program consumes it')
+        what = "this application has no job or handler for it"
+        yield Finding.warning(about, what, f'@assign_queue("{name}"), unless another program serves it')
     if undecodable := trouble(declared[name].payload):
         yield Finding.problem(about, undecodable, "change its payload type")
 
 
 def _without_problem(state: ListedQueue, bounds: Bounds) -> Iterator[Finding]:
-    """Yields the findings about a queue that has no entry in the list of problems, such as one without a worker: a
+    """Yields the findings about a queue that has no entry in the list of problems, such as one without a handler: a
     read error, a pause, dead letters, another project's consumer, or else that it is OK."""
     about, figures = f"queue {state.queue}", state.figures
     if state.error is not None:

@@ -55,7 +55,7 @@ class QueueFigures(Struct, frozen=True):
 def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     """Returns the metrics that ``postroom queues`` shows, as a ``QueueFigures`` for each queue's name.
 
-    If a consumer does not answer, this takes 2 seconds. It imports the application's workers and Celery's tasks if
+    If a consumer does not answer, this takes 2 seconds. It imports the application's handlers and Celery's tasks if
     only they can say which queues there are.
 
     Args:

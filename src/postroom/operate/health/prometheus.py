@@ -87,29 +87,29 @@ def _now(listed: QueueListing) -> Iterator[str]:
         ]
         return _family(name, "gauge", help, samples)
 
-    yield gauge("ready_events", "Events that wait in the queue.", lambda _, figures: figures.ready)
-    yield gauge("in_hand_events", "Events that consumers hold.", lambda _, figures: figures.in_hand)
-    yield gauge("put_off_events", "Events that the queue's limits have postponed.", lambda state, _: state.put_off)
+    yield gauge("ready_events", "Jobs that wait in the queue.", lambda _, figures: figures.ready)
+    yield gauge("in_hand_events", "Jobs that workers hold.", lambda _, figures: figures.in_hand)
+    yield gauge("put_off_events", "Jobs that the queue's limits have postponed.", lambda state, _: state.put_off)
     yield gauge("dead_letters", "Dead letters.", lambda _, figures: figures.dead)
     yield gauge("waiting_flows", "Flows that wait for steps or a notification.", lambda state, _: state.waiting_flows)
-    yield gauge("oldest_event_age_seconds", "Age of the oldest waiting event.", lambda _, figures: figures.oldest)
+    yield gauge("oldest_event_age_seconds", "Age of the oldest waiting job.", lambda _, figures: figures.oldest)
     yield gauge("clear_seconds", "Time until the queue is empty, if nothing new comes.", lambda state, _: state.clear)
     yield gauge(
         "longest_running_seconds",
-        "For how long the event that was started first has run; 0 if none runs.",
+        "For how long the job that was started first has run; 0 if none runs.",
         lambda state, _: state.running.seconds if state.running else 0,
     )
-    yield gauge("consumers", "Consumers of the queue.", lambda _, figures: figures.consumers)
+    yield gauge("consumers", "Workers of the queue.", lambda _, figures: figures.consumers)
     yield gauge(
         "executors",
-        "Processes that run the queue's worker.",
+        "Processes that run the queue's jobs.",
         lambda state, _: sum(report.executors for report in state.reports),
     )
     yield gauge("paused", "1 if the queue is paused, and 0 if not.", lambda _, figures: int(figures.paused))
     delayed = [({"queue": each.queue}, each.figures.delayed) for each in listed.queues if each.figures is not None]
     if all(value is None for _, value in delayed):  # RabbitMQ knows only the sum
         delayed = [({}, listed.delayed)]
-    yield _family("delayed_events", "gauge", "Events that are not due yet.", delayed)
+    yield _family("delayed_events", "gauge", "Jobs that are not due yet.", delayed)
 
 
 def problems(found: list[Problem]) -> str:
@@ -129,11 +129,11 @@ def _since_midnight(used: Mapping[str, Counts], queues: Iterable[str]) -> Iterat
         for queue, counts in today.items()
         for outcome in OUTCOMES
     ]
-    yield _family("attempts_total", "counter", "Attempts to consume an event, by their outcome.", attempts)
+    yield _family("attempts_total", "counter", "Attempts to run a job, by their outcome.", attempts)
     took = {queue: (counts.durations, counts.seconds) for queue, counts in used.items()}
-    yield _histogram("consume_seconds", "How long workers took for an event.", took)
+    yield _histogram("consume_seconds", "How long a job took.", took)
     waited = {queue: (counts.waits, counts.waited) for queue, counts in used.items()}
-    yield _histogram("wait_seconds", "Time from the publish to the start.", waited)
+    yield _histogram("wait_seconds", "Time from enqueueing to the start.", waited)
     started = [({"queue": queue}, counts.started) for queue, counts in today.items()]
     yield _family("executors_started_total", "counter", "Executors that were started.", started)
     died = [({"queue": queue}, counts.died) for queue, counts in today.items()]
@@ -157,9 +157,9 @@ def _by_name(today: Mapping[str, Mapping[str, Outcomes]]) -> Iterator[str]:
     """Yields the counters of the events that have a name. They have no histograms, which need many series."""
     named = [({"queue": queue, "name": name}, counts) for queue in today for name, counts in today[queue].items()]
     attempts = [(labels | {"outcome": each}, getattr(counts, each)) for labels, counts in named for each in OUTCOMES]
-    yield _family("named_attempts_total", "counter", "Attempts by the event's name and their outcome.", attempts)
+    yield _family("named_attempts_total", "counter", "Attempts by the job's name and their outcome.", attempts)
     took = [(labels, counts.seconds) for labels, counts in named]
-    yield _family("named_consume_seconds_total", "counter", "The run time of consumed events, by name.", took)
+    yield _family("named_consume_seconds_total", "counter", "The run time of succeeded jobs, by name.", took)
 
 
 def _in_outboxes(outboxes: list[OutboxState]) -> Iterator[str]:
@@ -170,9 +170,9 @@ def _in_outboxes(outboxes: list[OutboxState]) -> Iterator[str]:
         for queue, events in sorted(each.waiting.items())
     ]
     depths = [(labels, events.depth) for labels, events in waiting]
-    yield _family("outbox_events", "gauge", "Events that wait in the outbox.", depths)
+    yield _family("outbox_events", "gauge", "Jobs that wait in the outbox.", depths)
     ages = [({"database": each.name}, each.age() or 0) for each in known]
-    yield _family("outbox_oldest_age_seconds", "gauge", "For how long the oldest event has waited there.", ages)
+    yield _family("outbox_oldest_age_seconds", "gauge", "For how long the oldest job has waited there.", ages)
     relays = [({"database": each.name}, each.relays) for each in known]
     yield _family("relays", "gauge", "Relays that empty the outbox.", relays)
 

@@ -22,11 +22,13 @@ from .check_texts import describe
 from .listing import ListedQueue, QueueListing, list_queues_in_broker
 
 SAMPLE_AGE: Final = 10.0
-"""Seconds for which the figures of queues without a worker may be old, so that RabbitMQ is not asked for each one."""
+"""Seconds for which the figures of queues without a handler may be old, so that RabbitMQ is not asked for each
+one."""
 
 WITHOUT_WORKER_REMEDY: Final = "postroom help no-consumers"
 
 ALL_CONSUMERS = "all consumers"
+"""A subject. Stored incidents and the labels of metrics contain it, so it must not be reworded."""
 """The subject of the status that says that no consumer can be asked."""
 
 BoundsOf = Callable[[str], Bounds]
@@ -34,7 +36,7 @@ BoundsOf = Callable[[str], Bounds]
 
 
 def read(broker: Broker, queues: list[str]) -> QueueListing:
-    """Returns the state of these queues, or of all that have a worker or are abandoned. Raises BrokerError if the
+    """Returns the state of these queues, or of all that have a handler or are abandoned. Raises BrokerError if the
     broker cannot be reached, and UnknownQueue."""
     for queue in queues:
         require_queue(broker, queue)
@@ -52,7 +54,7 @@ def read(broker: Broker, queues: list[str]) -> QueueListing:
 
 
 def is_abandoned(figures: Figures | BrokerError | None) -> bool:
-    """Returns whether old events wait for no consumer, which is a problem even if the queue has no known worker."""
+    """Returns whether old events wait for no consumer, which is a problem even if the queue has no known handler."""
     return isinstance(figures, Figures) and checks.abandoned(
         figures.ready, figures.oldest, figures.consumers, figures.paused
     )
@@ -78,7 +80,7 @@ def judge(state: ListedQueue, bounds: Bounds) -> list[Problem]:
             Problem(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor", state.queue)
         ]
     if state.figures is None:
-        what = "it does not exist in the broker, so nobody consumes it"
+        what = "it does not exist in the broker, so no worker serves it"
         command = f"postroom worker {state.queue}"
         return [Problem(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command, state.queue)]
     return [_problem(state, judgement, bounds) for judgement in checks.judge(state.seen, bounds)]
@@ -109,7 +111,7 @@ def _problem(state: ListedQueue, judgement: Judgement, bounds: Bounds) -> Proble
 
 
 def declared_bounds() -> BoundsOf:
-    """Returns the thresholds that the imported workers declare, and the default ones for other queues. A dedicated
+    """Returns the thresholds that the imported handlers declare, and the default ones for other queues. A dedicated
     queue may scale to zero, unless its consumer has a schedule to publish."""
     assignments = registry.assignments()
     owners = {name: assignment for assignment in assignments.values() for name in assignment.companions}

@@ -7,8 +7,8 @@ from postroom.core.runtime.extension import PlannedSchedule
 
 
 def latest_attempt_of_schedule(broker: Broker, plan: PlannedSchedule, only_publishes: bool) -> RecordedAttempt | None:
-    """Returns a schedule's latest attempt in the history, or None. If its worker ``only_publishes`` another event and
-    has succeeded, returns the attempt of that event instead, or None before it has run."""
+    """Returns a schedule's latest attempt in the history, or None. If its handler ``only_publishes`` another event
+    and has succeeded, returns the attempt of that event instead, or None before it has run."""
     store = store_of(broker)
     if plan.name is not None:
         found = store.find(id=plan.event, queues=[plan.queue], limit=1) if plan.event else []

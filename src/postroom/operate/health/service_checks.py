@@ -102,7 +102,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
         waited = backlog.age
         judged = checks.outbox(waited, outbox.relays, late)
         bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
-        what = f"{counted(backlog.depth)} in the {about}, the oldest for {waited:,.0f} s"
+        what = f"{counted(backlog.depth, 'job')} in the {about}, the oldest for {waited:,.0f} s"
         if waited > bound:
             what += f", above {bound:,.0f} s"
         command = "postroom doctor"
@@ -114,7 +114,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
     if not waiting:
         judged = checks.outbox(None, outbox.relays, late)
         if judged.level:
-            what = "nothing waits, but no relay runs that would publish the events of a killed process"
+            what = "nothing waits, but no relay runs that would forward the jobs of a killed process"
             yield Problem(judged.level, judged.state, about, what, "postroom worker")
         else:
             yield Problem(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")

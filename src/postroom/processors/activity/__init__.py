@@ -2,4 +2,4 @@
 INSTALLED_APPS.
 
 The middleware counts page views in memory, and publishes the counts every few seconds to the queue ``user_activity``.
-The worker stores them, and the views show them as a report."""
+The handler stores them, and the views show them as a report."""

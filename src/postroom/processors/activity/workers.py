@@ -1,4 +1,4 @@
-"""The worker that stores page views. The tables do not depend on the order in which events arrive."""
+"""The handler that stores page views. The tables do not depend on the order in which events arrive."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable

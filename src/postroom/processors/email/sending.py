@@ -1,4 +1,4 @@
-"""Finds the backend that a worker sends with, in Django's ``MAILERS`` or in ``EMAIL_QUEUE_BACKEND``."""
+"""Finds the backend that a handler sends with, in Django's ``MAILERS`` or in ``EMAIL_QUEUE_BACKEND``."""
 
 from typing import Any, Final
 
@@ -38,6 +38,6 @@ def create_backend(mailer: str) -> Any:
 def is_plain_smtp(kind: type) -> bool:
     """Returns whether a backend class sends with the unchanged methods of Django's SMTP backend.
 
-    If so, the worker talks to the server itself. Any other backend is given the message with all its attributes."""
+    If so, the handler talks to the server itself. Any other backend is given the message with all its attributes."""
     own = (getattr(kind, name, None) for name in ("send_messages", "_send"))
     return tuple(own) == (SMTPBackend.send_messages, SMTPBackend._send)  # type: ignore[attr-defined]

@@ -69,7 +69,7 @@ class Session:
             code, answer = error.recipients[recipients[0]]
         except smtplib.SMTPResponseException as error:
             code, answer = error.smtp_code, error.smtp_error  # type: ignore[assignment] # it is bytes here
-        except BaseException:  # including the worker's time limit
+        except BaseException:  # including the handler's time limit
             self._abort()
             raise
         reply_text = answer.decode("utf-8", "replace")

@@ -1,4 +1,4 @@
-"""The worker that sends queued mails."""
+"""The handler that sends queued mails."""
 
 import logging
 import threading
@@ -39,7 +39,7 @@ BULK_WAIT_THRESHOLDS = (6 * 3600.0, 12 * 3600.0)
 @assign_queue(emails, timeout=600)
 @assign_queue(bulk_emails, timeout=600, burst=BULK_WAIT_THRESHOLDS, steady=BULK_WAIT_THRESHOLDS)
 class MailWorker(Worker[Mail]):
-    """Sends one mail after another over one connection. Each queue has its own worker, and so its own connection."""
+    """Sends one mail after another over one connection. Each queue has its own handler, and so its own connection."""
 
     def start(self) -> None:
         self._backends = {"": _new_backend("")}
@@ -96,7 +96,7 @@ _next_send_at = 0.0
 
 
 def _throttle() -> None:
-    """Sleeps until EMAIL_QUEUE_RATE allows the next mail. The workers of both queues share the limit, because it
+    """Sleeps until EMAIL_QUEUE_RATE allows the next mail. The handlers of both queues share the limit, because it
     applies to the process."""
     global _next_send_at
     rate = getattr(settings, "EMAIL_QUEUE_RATE", None)

@@ -48,7 +48,7 @@ class _Collector(BackgroundPublisher[Occurred]):
         """Counts an event from a Sentry SDK. Returns False if there are too many kinds already; the event is then
         counted as lost."""
         if tags_of(event).get("queue") in (errors.name, browser_errors.name):
-            return True  # reporting a failure of the error workers themselves would loop forever
+            return True  # reporting a failure of the error handlers themselves would loop forever
         kind = kind_of(event)
         key = kind, str(event.get("release"))[:100]
         if not self._count(key, 1):

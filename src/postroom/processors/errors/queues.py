@@ -85,7 +85,7 @@ class News:
 
 
 browser_errors = Queue("browser_errors", Occurred)
-"""The queue of errors sent with the public key. Its worker applies source maps, and republishes them to
+"""The queue of errors sent with the public key. Its handler applies source maps, and republishes them to
 ``errors``."""
 errors = Queue("errors", Occurred)
 error_news = Queue("error_news", News)

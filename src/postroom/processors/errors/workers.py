@@ -1,4 +1,4 @@
-"""The workers that apply source maps, store errors, and send notifications."""
+"""The handlers that apply source maps, store errors, and send notifications."""
 
 import logging
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""The workers that parse incoming mails, and pass each to the function of your application."""
+"""The handlers that parse incoming mails, and pass each to the function of your application."""
 
 import logging
 import re

@@ -1,4 +1,4 @@
-"""The worker that stores presence reports and announces who came online or went offline."""
+"""The handler that stores presence reports and announces who came online or went offline."""
 
 from django.db import transaction
 

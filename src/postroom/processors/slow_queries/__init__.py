@@ -2,4 +2,4 @@
 INSTALLED_APPS.
 
 An execute wrapper times each query. Slow ones are published to the queue ``slow_queries``, without their values. The
-worker groups and counts them, and the pages show them."""
+handler groups and counts them, and the pages show them."""

@@ -120,7 +120,7 @@ def _record_slow(queries: RequestQueries | None, sql: str, seconds: float, conte
     if queries is None:
         events = current_events()
         queue = events[0].queue if events else ""
-        if queue != slow_queries.name:  # otherwise that worker's own slow queries would feed it forever
+        if queue != slow_queries.name:  # otherwise that handler's own slow queries would feed it forever
             collect([slow], f"queue {queue}" if queue else "", "")
     elif len(queries.slow) < MAX_PER_REQUEST:
         queries.slow.append(slow)

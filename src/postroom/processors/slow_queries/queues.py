@@ -13,7 +13,7 @@ class Slow:
     times: int
     seconds: float
     at: float  # seconds since the epoch
-    page: str  # the route; or the queue, if a worker made the query
+    page: str  # the route; or the queue, if a handler made the query
     user: str  # the user's id
     line: str  # the line of the application that made the query
 

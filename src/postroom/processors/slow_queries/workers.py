@@ -1,4 +1,4 @@
-"""The worker that groups slow queries and stores their statistics."""
+"""The handler that groups slow queries and stores their statistics."""
 
 import hashlib
 import re

@@ -111,7 +111,7 @@ class PostroomBackend(BaseTaskBackend):
     def _configuration_errors(self) -> Iterator[tuple[str, str]]:
         """Yields a message and a hint for each error in this backend's settings."""
         if not apps.is_installed("postroom.processors.tasks"):
-            yield "has no queues and no worker.", 'Add "postroom.processors.tasks" to INSTALLED_APPS.'
+            yield "has no queues and no handler.", 'Add "postroom.processors.tasks" to INSTALLED_APPS.'
         if not self.queues:
             yield "allows any queue, and no worker can know them.", 'Name its queues, such as "QUEUES": ["default"].'
         try:

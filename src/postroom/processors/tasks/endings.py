@@ -1,4 +1,4 @@
-"""Finishes the result of a task whose event has ended without its worker's knowledge.
+"""Finishes the result of a task whose event has ended without its handler's knowledge.
 
 If the call of ``on_buried`` is lost, the result stays unfinished.
 """

@@ -63,8 +63,8 @@ def bottleneck(stage, queue):
         ("awaits", 256, 1, "it has 256 slots, the most"),
         ("computes", 2, 2, "it has 2 slots, which keeps all cores busy"),
         ("unsafe", 8, 8, "it has 8 slots, "),
-        ("declared", 3, 1, "it has 3 slots, as its worker declares"),
-        ("assigned", 1, 1, "it has 1 slot, as its worker declares"),
+        ("declared", 3, 1, "it has 3 slots, as its job declares"),
+        ("assigned", 1, 1, "it has 1 slot, as its job declares"),
     ],
 )
 def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, executors, reason):

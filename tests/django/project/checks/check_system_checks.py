@@ -237,7 +237,7 @@ def test_an_outbox_that_nobody_relays() -> None:
     row("visits", 3600)
     told = check("--database", "default")
     assert (
-        "(postroom.W003) 2 events wait in the outbox of 'default', the oldest for 3,600 s, and no relay runs." in told
+        "(postroom.W003) 2 jobs wait in the outbox of 'default', the oldest for 3,600 s, and no relay runs." in told
     )
     relay(age=10)
     assert "postroom." not in check("--database", "default")

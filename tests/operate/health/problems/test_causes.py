@@ -46,9 +46,9 @@ def test_an_absent_worker_is_one_line(broker, check):
     assign(broker)
     (problem,) = [line for line in check_queues(broker, check, [], lambda _: Bounds()).statuses if line.level]
     assert (problem.level, problem.state, problem.remedy) == (Level.CRITICAL, "no-consumers", "postroom worker")
-    assert problem.what == "nobody consumes 30 queues (job00, job01, job02 and 27 more), 0 events waiting"
+    assert problem.what == "no worker serves 30 queues (job00, job01, job02 and 27 more), 0 jobs waiting"
     (own,) = check_queues(broker, check, ["job07"], lambda _: Bounds()).statuses
-    assert (own.subject, own.what) == ("job07", "nobody consumes it, 0 events waiting")
+    assert (own.subject, own.what) == ("job07", "no worker serves it, 0 jobs waiting")
 
 
 @pytest.mark.parametrize(

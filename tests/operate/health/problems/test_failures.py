@@ -53,7 +53,7 @@ def test_a_stuck_queue_names_what_occupies_its_pool(simulated: SimulatedStage) -
     simulated.publish("plain", *[{}] * 30)
     time.sleep(15)
     stuck = problems(simulated)[CheckState.STUCK]
-    assert "its pool is occupied by 2 events of threads" in stuck.what
+    assert "its pool is occupied by 2 jobs of threads" in stuck.what
     assert (stuck.common, stuck.remedy) == ((("occupied_by", "threads"),), "postroom running threads")
 
 
@@ -62,8 +62,8 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     simulated.publish("plain", *[{"do": "wait", "seconds": 1}] * 300, headers={h.NAME: "import_row"})
     time.sleep(20)
     what = problems(simulated)[CheckState.BACKLOG_BURST].what
-    assert "which ended 20 s ago; 200 of the next 200 events are import_row" in what
-    assert what.endswith("; it has 1 slot, as its worker declares: raise concurrency= or processes= there")
+    assert "which ended 20 s ago; 200 of the next 200 jobs are import_row" in what
+    assert what.endswith("; it has 1 slot, as its job declares: raise concurrency= or processes= there")
     simulated.publish("plain", {})
     assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
 
@@ -97,7 +97,7 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
     time.sleep(130)
     simulated.publish("plain", *[{"do": "wait", "seconds": 2}] * 30, headers={h.DEADLINE: time.time() + 30})
     time.sleep(80)
-    assert "slower than before: its events take 2.0 s each" in problems(simulated)[CheckState.DROPPED].what
+    assert "slower than before: its jobs take 2.0 s each" in problems(simulated)[CheckState.DROPPED].what
 
 
 def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: SimulatedStage) -> None:
@@ -110,7 +110,7 @@ def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: Simulate
     time.sleep(70)
     (problem,) = problems(simulated, stuck=180.0).values()
     assert (problem.state, problem.common) == (CheckState.LONG_RUNNING, (("occupied_by", "threads"),))
-    assert "its pool is occupied by 2 events of threads" in problem.what
+    assert "its pool is occupied by 2 jobs of threads" in problem.what
 
 
 def test_a_few_failures_in_a_row_among_successes_are_no_outage(simulated: SimulatedStage) -> None:

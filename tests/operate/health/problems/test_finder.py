@@ -67,7 +67,7 @@ def test_a_schedule_that_is_late_or_whose_runs_fail(broker: Broker) -> None:
     append(broker, stream_of("q"), Record(Kind.DONE, "every 1m", datetime.now(UTC) - timedelta(minutes=5)))
     (late,) = found(broker)
     assert late.state is CheckState.SCHEDULE_LATE
-    assert "no consumer publishes it" in late.what
+    assert "no worker enqueues it" in late.what
     broker.pause("q")
     assert [each.state for each in found(broker)] == [CheckState.PAUSED]
     broker.resume("q")
@@ -87,13 +87,13 @@ def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broke
         )
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, PATIENCE)
     (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
-    assert backlog.what.endswith("slower since release v2: its events take 5.0 s each, 50 times as long as usual")
+    assert backlog.what.endswith("slower since release v2: its jobs take 5.0 s each, 50 times as long as usual")
 
 
 def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, PATIENCE)
     (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0)
-    assert backlog.what.endswith("(an estimated 132/min on average) than its consumers finish (12/min)")
+    assert backlog.what.endswith("(an estimated 132/min on average) than its workers finish (12/min)")
 
 
 @pytest.mark.parametrize(("delayed", "command"), [(0, "postroom dead list q"), (3, "postroom peek q --delayed")])
@@ -107,8 +107,8 @@ def test_frequent_failures_name_the_command_that_lists_them(delayed: int, comman
 def test_a_shared_executor_that_grows_is_one_problem(broker: Broker) -> None:
     (problem,) = found(broker, "mails", "pdfs", processes=[ExecutorReport(7, 200, 300_000_000, 1e6, ["pdfs"])])
     assert (problem.state, problem.queue) == (CheckState.MEMORY_GROWS, "pdfs")
-    assert problem.what.startswith("the worker of pdfs probably leaks: ")
-    assert "grows by 60.0 MB a minute while it runs events of pdfs, and is 300 MB now" in problem.what
+    assert problem.what.startswith("the jobs of pdfs probably leak: ")
+    assert "grows by 60.0 MB a minute while it runs jobs of pdfs, and is 300 MB now" in problem.what
 
 
 def test_a_source_that_cannot_be_read_is_not_green(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,7 +69,7 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(project: Pr
         publish(project, 14, 13, 14, 14)
         eventually(lambda: project.look(project.invites).dead == 4, consumer)
         said = check(project, "problems", project.invites).out
-        assert "its worker fails with every event" in said
+        assert "every job fails" in said
         assert "4 dead letters, with 2 different errors, one of them 3 times" in said
         assert "most frequent error: KeyError: … [dead-letters]" in said
         project.ok("dead", "drop", project.invites, "--all", "--yes")
@@ -97,7 +97,7 @@ def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Proj
         eventually(lambda: "one key floods it" in check(local, "queues").out, consumer)
         assert f"postroom peek {local.invites}" in check(local).out
         page = first_page(local)
-        assert "199 events waiting" in page
+        assert "199 jobs waiting" in page
         assert re.search(r"about 3 h[^<]* to clear", page)
         local.ok("purge_queue", local.invites, "--yes")
         assert check(local, "queues").status == 0
@@ -176,7 +176,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
     enqueue = "from postroom import job\n@job\ndef refund() -> None: ...\nrefund.enqueue()"
     assert forked.run(["-c", enqueue], project.folder, project.environment).returncode == 0
     project.environment["POSTROOM_ALERTS"] = webhook.address
-    what = "nobody consumes it, 1 event waiting, and this application has no worker for it"
+    what = "no worker serves it, 1 job waiting, and this application has no function for it"
     with running(project, "process_queue", "--all") as consumer:
         eventually(lambda: project.look(project.invites).consumers == 1, consumer)
         eventually(lambda: f"PROBLEMS {level} - refund: {what}" in check(project).out, consumer)
@@ -185,7 +185,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
         assert [each["level"] for each in findings if what in each["what"]] == [in_doctor]
         eventually(lambda: what in first_page(project), consumer)
         page = first_page(project)
-        assert "no consumers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
+        assert "no workers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
         eventually(lambda: ("refund", "no-consumers") in webhook.told, consumer)
 
 

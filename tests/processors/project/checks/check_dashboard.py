@@ -114,8 +114,8 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
     assert postroom.published("orders")  # the transaction of the test counts as committed
     page = text(staff, "/queues/")
     assert "No worker is connected" in page
-    assert re.search(r"nobody consumes \d+ queues \(orders, .*\), 1 event waiting", page)
-    assert "nobody consumes it, 1 event waiting" in text(staff, "/queues/queue/orders/")
+    assert re.search(r"no worker serves \d+ queues \(orders, .*\), 1 job waiting", page)
+    assert "no worker serves it, 1 job waiting" in text(staff, "/queues/queue/orders/")
     assert "No dead letters." in dead(staff)
 
     def has_the_live_part() -> bool:
@@ -234,7 +234,7 @@ def test_a_queue_is_paused_resumed_and_purged(root: Client, postroom: Any, caplo
     assert not broker().figures("orders").paused
     root.post("/queues/queue/orders/", {"purge": ""})
     assert broker().figures("orders").ready == 0
-    for done in ("paused orders", "resumed orders", "deleted 1 event of orders"):
+    for done in ("paused orders", "resumed orders", "deleted 1 job of orders"):
         assert f"grace has {done}" in caplog.text
     assert root.get("/queues/queue/ordres/").status_code == 404
 
@@ -304,7 +304,7 @@ def test_a_queue_that_is_slower_than_usual_is_named(staff: Client) -> None:
         counts = {"orders": Counts(consumed=events, seconds=seconds)}
         record = MetricsRecord("host-1", int(ago), now - ago, counts)
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, now - ago)], 0, PATIENCE)
-    says = "its events take 2.0 s each, 200 times as long as usual"
+    says = "its jobs take 2.0 s each, 200 times as long as usual"
     eventually(lambda: says in text(staff, "/queues/queue/orders/"))
 
 

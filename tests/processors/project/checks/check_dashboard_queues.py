@@ -91,7 +91,7 @@ def test_a_queue_without_consumers_says_so(staff: Client, monkeypatch: pytest.Mo
     found(monkeypatch)
     delay("unserved", 1, 0, {})
     assert row(staff, "unserved")["Workers"] == "0"
-    assert ">no consumers<" in text(staff, "/queues/?find=unserved")
+    assert ">no workers<" in text(staff, "/queues/?find=unserved")
     assert "This queue has no workers." in text(staff, "/queues/queue/unserved/")
 
 

@@ -72,7 +72,7 @@ def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: 
     assert "2 jobs dropped." in root.post(address, form, follow=True).content.decode()
     assert broker().figures("payments").dead == 2
     log = staff.get("/queues/audit/?queue=payments").content.decode()
-    assert all(each in log for each in ("grace", "Dropped 2 events of payments", "&lt;b&gt;refunded"))
+    assert all(each in log for each in ("grace", "Dropped 2 jobs of payments", "&lt;b&gt;refunded"))
 
 
 @pytest.mark.medium

@@ -324,7 +324,7 @@ def test_checks(settings: Any) -> None:
     }
     settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if name != "postroom.processors.tasks"]
     not_installed, any_queue, rules, unknown = task_backends["default"].check()
-    assert not_installed.msg == "TASKS['default'] has no queues and no worker."
+    assert not_installed.msg == "TASKS['default'] has no queues and no handler."
     assert any_queue.msg == "TASKS['default'] allows any queue, and no worker can know them."
     assert rules.msg == "TASKS['default'] has wrong retry_rules: No module named 'shop'"
     assert "has an unknown option 'max_attemps'; did you mean 'max_attempts'" in unknown.msg

@@ -111,14 +111,14 @@ def _combine(cause: _Cause, members: Sequence[Problem]) -> Problem:
     state = worst.state
     remedy = worst.remedy
     if cause is _ABSENT_WORKER:
-        what = f"nobody consumes {affected}, {counted(count)} waiting"
+        what = f"no worker serves {affected}, {counted(count, 'job')} waiting"
         remedy = f"postroom worker {' '.join(queues)}" if len(queues) <= NAMES_SHOWN else "postroom worker"
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
     elif state is CheckState.NO_ANSWER:
         what = (
-            f"a consumer of {affected} has not answered within {REPORT_TIMEOUT:g} s, so it hangs or has lost the "
-            f"broker; {counted(count)} waiting"
+            f"a worker of {affected} has not answered within {REPORT_TIMEOUT:g} s, so it hangs or has lost the "
+            f"broker; {counted(count, 'job')} waiting"
         )
     elif cause.detail:
         what = f"{cause.detail}; this affects {affected}"

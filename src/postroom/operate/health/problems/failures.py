@@ -42,7 +42,7 @@ _PHRASES: Final = {
     "step": "in the step {}",
     "release": "under release {}",
     "host": "on the host {}",
-    "consumer": "in the consumer {}",
+    "consumer": "in the worker {}",
 }
 
 
@@ -88,7 +88,7 @@ def retrying(state: ListedQueue) -> Iterator[Problem]:
         return
     queue, worst = state.queue, max(jobs, key=lambda retries: retries.count)
     has_own_name = worst.name not in ("", queue)
-    who = f"the job {safe(worst.name)}" if has_own_name else "its worker"
+    who = f"the job {safe(worst.name)}" if has_own_name else "its function"
     what = f"{who} has raised Retry {worst.count:,} times in {span(worst.seconds)}, and has not succeeded once"
     command, common = f"postroom peek {queue} --delayed", (("name", worst.name),) if has_own_name else ()
     problem = Problem(
@@ -134,7 +134,8 @@ def expiring(state: ListedQueue) -> Iterator[Problem]:
         return
     names: Counter[str] = sum((Counter(each.names) for each in found), Counter())
     queue, name, count = state.queue, dominant(names), names.total()
-    what = f"{counted(count)} expired without having run, the latest {span(min(each.quiet for each in found))} ago"
+    quiet = min(expiries.quiet for expiries in found)
+    what = f"{counted(count, 'job')} expired without having run, the latest {span(quiet)} ago"
     if name and name != queue:
         what += f" ({names[name]:,} of {safe(name)})"
     command, common = f"postroom search --queue {queue} --outcome dropped", (("name", name),) if name else ()

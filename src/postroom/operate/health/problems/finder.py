@@ -45,7 +45,7 @@ class ProblemFinder:
     """Finds the problems of an application. Keep one for as long as the process runs, because it caches what is
     expensive to read. Only one thread may use it at a time.
 
-    If the application is imported, a queue without one of its workers is a problem only if it is abandoned or
+    If the application is imported, a queue without one of its handlers is a problem only if it is abandoned or
     ``named``. If not, all queues are checked alike. ``not_checked`` says what is missing."""
 
     def __init__(
@@ -158,7 +158,7 @@ class ProblemFinder:
         return "; ".join([*gaps, *self._broker.unchecked_hazards()])
 
     def _complete(self, listed: QueueListing) -> dict[str, ListedQueue]:
-        """Returns the states of the queues to check, by name: those with a worker, or all if the application has
+        """Returns the states of the queues to check, by name: those with a handler, or all if the application has
         none. For a queue without a consumer, it also gets the reports of consumers that cannot start, which say
         why."""
         assigned = registry.assignments()

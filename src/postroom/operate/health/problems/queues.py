@@ -58,13 +58,13 @@ BURST_OVER: Final = 10.0
 
 
 def without_worker(state: ListedQueue) -> Iterator[Problem]:
-    """Yields a problem if a queue for which the application has no worker is abandoned. Anything else about such a
+    """Yields a problem if a queue for which the application has no handler is abandoned. Anything else about such a
     queue concerns the application that consumes it."""
     if not is_abandoned(state.figures):
         return
     for problem in judge(state, Bounds()):
         if problem.state is CheckState.NO_CONSUMERS:
-            what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
+            what = f"{problem.what}, and this application has no function for it in a module that workers import"
             yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)
 
 
@@ -101,13 +101,13 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     because, private = [], ""
     if found.flood:
         because.append(
-            f"one key floods it, with {100 * found.flood.events / found.flood.total:.0f} % of the next events"
+            f"one key floods it, with {100 * found.flood.events / found.flood.total:.0f} % of the next jobs"
         )
         private = f"that key is {safe(clipped(found.flood.key, 200))}"
     if found.slowdown:
         because.append(_slower(found.slowdown))
     if found.usual_consumers:
-        because.append(f"it has fewer consumers, {len(reports)} instead of {found.usual_consumers}")
+        because.append(f"it has fewer workers, {len(reports)} instead of {found.usual_consumers}")
     command = f"postroom running {state.queue}" if found.slowdown else problem.remedy
     common = dict(_release_of(found.slowdown))
     if (occupant := main_occupant(reports)) and not any(report.limited for report in reports):
@@ -118,10 +118,10 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     what = f"{problem.what}, because {', and '.join(because)}"
     name = max(filter(None, names), key=lambda each: each.events, default=None)
     if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD * name.total):
-        what += f"; {name.events:,} of the next {name.total:,} events are {safe(name.key)}"
+        what += f"; {name.events:,} of the next {name.total:,} jobs are {safe(name.key)}"
         common["name"] = name.key
     if (limited := binding_limit(state.figures.ready, reports)) is not None:
-        what += f"; more consumers would not help, because it is limited to {_limits(limited)}"
+        what += f"; more workers would not help, because it is limited to {_limits(limited)}"
         command = f"postroom running {state.queue}"
     elif not occupant and (bottleneck := held_back(reports)):
         what += f"; {bottleneck}"
@@ -158,17 +158,17 @@ def _past_burst(broker: Broker, state: ListedQueue) -> str:
     quiet, lasted = min(ages), max(ages) - min(ages)
     if quiet < max(BURST_OVER, 10 * lasted / len(ages)):  # a pause of a few usual intervals means nothing
         return ""
-    return f"they were published in a burst of {span(max(lasted, 1.0))}, which ended {span(quiet)} ago"
+    return f"they were enqueued in a burst of {span(max(lasted, 1.0))}, which ended {span(quiet)} ago"
 
 
 def _arrivals(found: Causes, reports: Sequence[ConsumerReport]) -> str:
     period = f"in the last {span(time.time() - found.since)}"
     if found.usual_rate is not None:
         arriving, usual = _rates(found.arriving, found.usual_rate)
-        return f"more events than usual have arrived {period}, an estimated {arriving} on average instead of {usual}"
-    who = "its limits allow" if any(report.limited for report in reports) else "its consumers finish"
+        return f"more jobs than usual have arrived {period}, an estimated {arriving} on average instead of {usual}"
+    who = "its limits allow" if any(report.limited for report in reports) else "its workers finish"
     arriving, finishing = _rates(found.arriving, found.finishing)
-    return f"more events have arrived {period} (an estimated {arriving} on average) than {who} ({finishing})"
+    return f"more jobs have arrived {period} (an estimated {arriving} on average) than {who} ({finishing})"
 
 
 def _release_of(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
@@ -222,7 +222,7 @@ def _slower(found: Slowdown) -> str:
     mean = f"{found.mean:,.1f} s" if found.mean >= 1 else span(found.mean)
     since = f"since release {safe(found.release)}" if found.release else "than before"
     times = f"{found.mean / found.usual:,.0f} times as long as usual"
-    return f"it is slower {since}: its events take {mean} each, {times}"
+    return f"it is slower {since}: its jobs take {mean} each, {times}"
 
 
 def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
@@ -231,7 +231,7 @@ def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator
         return
     queue, latest, longest = state.queue, found[-1], max(each.seconds for each in found)
     event = with_name(latest.event, latest.name)
-    which = f"the event {event}" if found[0].event == latest.event else f"its events, most recently {event},"
+    which = f"the job {event}" if found[0].event == latest.event else f"its jobs, most recently {event},"
     needed = f"{math.ceil(latest.limit)}, its time limit" if latest.limit else "the seconds that it needs"
     what = (
         f"deploys have cut off {which} {len(found)} times, after up to {span(longest)} of run time, because the "
@@ -255,12 +255,12 @@ def growing_memory(states: Sequence[ListedQueue]) -> Iterator[Problem]:
             queues[0] if len(queues) == 1 else f"executor of {queues[0]} and {counted(len(queues) - 1, 'other')}"
         )
         suspects = process.suspects or queues
-        work = f"while it runs events of {' or '.join(suspects)}" if process.suspects else "although it is idle"
+        work = f"while it runs jobs of {' or '.join(suspects)}" if process.suspects else "although it is idle"
         what = (
             f"the memory of executor {process.pid} grows by {60 * process.growth / 1e6:,.1f} MB a minute {work}, "
             f"and is {(process.memory or 0) / 1e6:,.0f} MB now, in {report.consumer}"
         )
         if len(queues) > 1 and len(process.suspects) == 1:  # the subject names a queue that may be innocent
-            what = f"the worker of {suspects[0]} probably leaks: {what}"
+            what = f"the jobs of {suspects[0]} probably leak: {what}"
         queue = suspects[0] if len(suspects) == 1 else ""
         yield Problem(Level.WARNING, CheckState.MEMORY_GROWS, subject, what, "postroom help memory-grows", queue)

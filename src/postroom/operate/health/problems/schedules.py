@@ -23,7 +23,7 @@ from postroom.operate.health.check_texts import how_long
 from postroom.operate.health.listing import ListedQueue
 
 PUBLISHER = "schedules"
-"""The queue whose worker publishes the schedules that are stored in Django's database."""
+"""The queue whose handler publishes the schedules that are stored in Django's database."""
 
 
 class ScheduleSnapshot(Struct, frozen=True):
@@ -63,7 +63,7 @@ def late_or_broken(schedules: ScheduleSnapshot, states: Mapping[str, ListedQueue
         if plan.name is not None and plan.next is None:  # somebody has disabled it
             continue
         if plan.problem:
-            what = f"it ({safe(plan.schedule)}) cannot publish its events to the queue {safe(plan.queue)}"
+            what = f"it ({safe(plan.schedule)}) cannot enqueue its jobs in the queue {safe(plan.queue)}"
             problem = Problem(
                 Level.CRITICAL, CheckState.SCHEDULE_BROKEN, subject, what, "postroom schedule", plan.queue
             )
@@ -96,11 +96,11 @@ def _late(subject: str, queue: str, schedule: str, overdue: float, state: Listed
     if overdue <= SCHEDULE_LATE:
         return
     if state is not None and state.running is not None:
-        because, command = f"its worker is busy or hangs: {how_long(state.running)}", f"postroom running {queue}"
+        because, command = f"its function is busy or hangs: {how_long(state.running)}", f"postroom running {queue}"
     elif state is not None and not (state.figures and state.figures.consumers):
-        because, command = f"no consumer serves {queue}", f"postroom worker {queue}"
+        because, command = f"no worker serves {queue}", f"postroom worker {queue}"
     else:
-        because, command = "no consumer publishes it; they may have older code", "postroom schedule"
+        because, command = "no worker enqueues it; they may have older code", "postroom schedule"
     what = f"its schedule ({schedule})" if subject == queue else f"it ({schedule})"
     what += f" is {span(overdue)} late, because {because}"
     yield Problem(Level.WARNING, CheckState.SCHEDULE_LATE, subject, what, command, queue, since=time.time() - overdue)

@@ -42,7 +42,7 @@ def of_surroundings(broker: Broker, reports: Iterable[ConsumerReport] = ()) -> l
         hazards += broker.hazards()
         if all(each.state is not CheckState.NO_WRITES for each in hazards):  # which stops the heartbeats too
             live += _of_live_servers(broker)
-    hazards += [low_disk(disk, "a consumer") for report in reports for disk in report.disks]
+    hazards += [low_disk(disk, "a worker") for report in reports for disk in report.disks]
     hazards += _of_databases()
     return [*_distinct(hazards), *live]
 
