@@ -146,6 +146,9 @@ def test_tables_that_somebody_has_emptied_are_used_again(postgres_server: Postgr
         ).fetchall()
         connection.execute(f"TRUNCATE {', '.join(f'postroom.{name}' for (name,) in tables)}")
     second = connect(url)
+    [emptied] = [finding for finding in second.diagnose() if finding.about == "tables"]
+    assert emptied.level == "warning"
+    assert "a copy without rows" in emptied.what
     second.publish("q", messages(1), 0, 30)
     assert second.figures("q").ready == 1
     assert [finding.level for finding in second.diagnose() if finding.about == "tables"] == ["ok"]

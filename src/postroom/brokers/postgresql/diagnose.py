@@ -164,6 +164,13 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
         )
         return False
     ((version,),) = connection.execute("SELECT max(number) FROM postroom.version")
+    if version is None:
+        yield Finding.warning(
+            "tables",
+            f"those in {server.schema} have no version, as in a copy without rows, so no queue was checked",
+            f"their owner restores it at the first use, or by running what `postroom sql --role {user}` prints",
+        )
+        return False
     if version // GENERATION > VERSION // GENERATION:
         yield Finding.problem(
             "tables", f"they were made by a newer Postroom ({version}, not {VERSION})", "upgrade Postroom here"
