@@ -133,7 +133,7 @@ def _content(path: Path) -> Iterator[Finding]:
         )
     elif mode != "wal":
         yield Finding.warning(
-            "file", f"{path} is in journal mode {mode}, not wal", "let Postroom make the file itself"
+            "file", f"{path} is in journal mode {mode}, not wal", "Postroom changes that when it uses the file"
         )
     else:
         yield Finding.ok("file", f"{path} is sound, {path.stat().st_size >> 10:,} KiB")

@@ -213,17 +213,18 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
             f"{path} was made by a newer Postroom (its schema is {version}, this one knows {VERSION}): "
             f"upgrade Postroom here"
         )
-    if application != BROKER_FILE_ID:
-        _use_write_ahead_log(connection, path)
+    _use_write_ahead_log(connection, path, is_own=application == BROKER_FILE_ID)
     if application != BROKER_FILE_ID or version < VERSION:
         _make_tables(connection, path)
 
 
-def _use_write_ahead_log(connection: sqlite3.Connection, path: str) -> None:
+def _use_write_ahead_log(connection: sqlite3.Connection, path: str, *, is_own: bool) -> None:
+    """Turns the log on in a new file, and in a copy that has lost it, as one from ``VACUUM INTO`` has."""
     ((mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
     if mode != "wal":
-        _refuse_foreign(connection, path)
-        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # only an empty file accepts it
+        if not is_own:
+            _refuse_foreign(connection, path)
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # only an empty file accepts it
         ((mode,),) = connection.execute("PRAGMA journal_mode = WAL").fetchall()
     if mode != "wal":
         raise BrokerError(
