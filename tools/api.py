@@ -26,6 +26,12 @@ METHODS_FROM = {
     "Job": ("extensions.jobs.enqueuer.Enqueuer", "extensions.jobs.observer.Observer"),
     "PostroomMixin": ("testing.room.PostroomFixture",),
 }
+OPTION_TYPES = {
+    "job": "extensions.jobs.decorator.JobOptions",
+    "with_options": "extensions.jobs.enqueuer.EnqueueOptions",
+}
+"""The TypedDict that has the annotations of a function's ``**options``."""
+
 MEMBERS = {"Queue": (), "PostroomFixture": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)}
 """The members to show, for the classes whose others are internal or documented elsewhere."""
 
@@ -36,6 +42,7 @@ ALIASES = {
     "Duration": "float | timedelta",
     "EventStatus": "JobStatus",
     "JobState": "str",
+    "Keep": "str",
     "QueueLike": "Queue | Job | str",
     "Pause": "float | timedelta | datetime",
     "Missed": "str",
@@ -109,21 +116,10 @@ class Copier:
                     each.annotation = plain(each.annotation or source.all_members[each.name].annotation)
             elif isinstance(section, griffe.DocstringSectionOtherParameters):
                 section.title = "Options:"
-                section.value[-1:] = self.options(text.partition("**options:")[2].partition("\n\n")[0])
+                types = self.package[OPTION_TYPES[name]].all_members
+                for option in section.value:
+                    option.annotation = plain(types[option.name].annotation)
         return copy
-
-    def options(self, text: str) -> list[griffe.DocstringParameter]:
-        """Returns the parameters that sentences such as "``Queue`` describes ``limit`` and ``rate``." refer to."""
-        options = []
-        for sentence in filter(None, text.split(".")):
-            owner, *names = re.findall(r"``(\w+)``", sentence)
-            sections = self.public(owner).docstring.parsed
-            described = {each.name: each for its in sections if its.kind.value == "parameters" for each in its.value}
-            options += [described[name] for name in names]
-        for each in options:  # the template of this section shows no defaults
-            if each.value not in ("None", "False", "()") and "The default" not in each.description:
-                each.description += f" Default: `{each.value}`."
-        return options
 
     def link(self, name: re.Match[str]) -> str:
         return f"[{name[0]}]({self.links[name[1]]})" if name[1] in self.links else name[0]

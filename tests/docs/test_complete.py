@@ -12,6 +12,7 @@ import postroom
 from postroom import errors
 from postroom.base.settings import SETTINGS
 from postroom.base.wire import headers
+from postroom.core.queues.assign import Options
 from postroom.extensions.jobs.decorator import JobOptions
 from postroom.extensions.jobs.enqueuer import EnqueueOptions, Enqueuer
 from postroom.extensions.jobs.observer import Observer
@@ -66,7 +67,8 @@ def documented(function: Any, owner: object) -> set[str]:
 
 def undocumented(function: Any, owner: object) -> set[str]:
     assert function.__doc__, f"{function} has no docstring"
-    return set(inspect.signature(function).parameters) - documented(function, owner) - {"self"}
+    with_own_test = ["options"] if "Other Parameters:" in function.__doc__ else []
+    return set(inspect.signature(function).parameters) - documented(function, owner) - {"self", *with_own_test}
 
 
 @pytest.mark.parametrize("module", ["", ".alembic", ".flask", ".live", ".mount", ".sqlalchemy", ".testing"])
@@ -96,16 +98,37 @@ def test_every_parameter_of_a_method_is_documented(owner: type) -> None:
             assert not undocumented(method, owner), name
 
 
+def own_descriptions(function: Any) -> dict[str, str]:
+    """Returns the text of each parameter that the function's own docstring describes."""
+    entries = re.findall(r"^    ([a-z_]+): (.+(?:\n        .+)*)", inspect.getdoc(function), re.MULTILINE)
+    return {name: " ".join(text.split()) for name, text in entries}
+
+
 @pytest.mark.parametrize(
-    ("function", "options"), [(postroom.job, JobOptions), (Enqueuer.with_options, EnqueueOptions)]
+    ("function", "options"),
+    [
+        (postroom.job, {"name", *JobOptions.__optional_keys__}),
+        (postroom.flow, set(inspect.signature(postroom.flow).parameters)),
+        (Enqueuer.with_options, EnqueueOptions.__optional_keys__),
+    ],
+    ids=["job", "flow", "with_options"],
 )
-def test_the_options_are_listed_with_where_they_are_described(function: Any, options: Any) -> None:
-    listed = set()
-    for sentence in re.findall(r"``\w+``\s+describes[^.]+", function.__doc__):
-        owner, *names = re.findall(r"``(\w+)``", sentence)
-        assert set(names) <= documented(getattr(postroom, owner), postroom)
-        listed.update(names)
-    assert listed == options.__optional_keys__ - documented(function, postroom)
+def test_each_option_of_jobs_has_its_own_text_in_their_words(function: Any, options: set[str]) -> None:
+    assert set(own_descriptions(function)) == options
+    assert not re.findall(r"(?i)\b(?:events?|consum\w+|publish(?:e[sd]|ing)?|executors?)\b", function.__doc__)
+
+
+@pytest.mark.usefixtures("own_registry")
+def test_the_reference_of_job_has_the_true_defaults() -> None:
+    texts = own_descriptions(postroom.job)
+    queue = postroom.Queue("defaults")
+    for option in ("max_attempts", "backoff", "max_crashes"):
+        assert re.search(rf"The default is {getattr(queue, option):g}\b", texts[option])
+    options = Options()
+    assert f"The default is {options.timeout:g}." in texts["timeout"]
+    for option in ("burst", "steady"):
+        warning, critical = getattr(options, option)
+        assert f"The default is ({warning:g}, {critical:g})." in texts[option]
 
 
 def test_every_header_is_named() -> None:

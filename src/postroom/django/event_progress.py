@@ -19,7 +19,8 @@ from postroom.errors import PostroomError
 from postroom.extensions.event_status import EventStatus, event_status
 
 PATH: Final = "/postroom-event"
-TEMPLATE: Final = "postroom/event_progress.html"
+TEMPLATES: Final = ("postroom/job_progress.html", "postroom/event_progress.html")
+"""A project may override the template under either name."""
 VALID: Final = 7 * 86400
 """Seconds for which an open page can poll the URL."""
 PUBLISHED_WITHIN: Final = 10
@@ -85,4 +86,4 @@ def shown(queue: str, event_id: str, status: EventStatus) -> SafeString:
         "progress": progress(status.progress).removeprefix(UNKNOWN),
         "fraction": "" if fraction is None else f"{fraction:.3f}",
     }
-    return render_to_string(TEMPLATE, context)
+    return render_to_string(TEMPLATES, context)

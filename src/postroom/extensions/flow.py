@@ -70,25 +70,58 @@ class DeclareFlow(AssignQueue, frozen=True):
     options.
 
     The function is called with a ``Run``, whose methods checkpoint its steps, and with the arguments of ``enqueue``.
-    An async function gets an ``AsyncRun``. The function gets the methods of ``Job``. Any publish to its queue starts
-    a flow too: the payload is the argument itself if there is one, and otherwise an object of the arguments.
+    An async function gets an ``AsyncRun``. The function gets the methods of ``Job``. The arguments are stored as
+    JSON: the argument itself if there is one, and otherwise an object of them.
 
-    The other options are those of ``Queue`` and those of ``assign_queue``, as for ``@job``. The retries apply to each
-    step. The options of ``assign_queue``, except for the schedule, also apply to the queue of the flow's
-    parallel steps, ``NAME.steps``. Notifications go through the queue ``NAME.signals``.
+    The flow's parallel steps go through the queue ``NAME.steps``, and its notifications through ``NAME.signals``. The
+    options from ``concurrency`` to ``steady`` apply to its own queue and to that of its steps separately. Each option
+    that takes seconds also takes a ``timedelta``.
 
     Args:
         queue: A ``Queue`` or a name, by default that of the function. Flows do not share a queue.
-        name: The name, as for ``@job``.
-        timeout: The time limit of each step, in seconds.
-        limit: How many flows may execute at the same time. A flow that waits does not count.
-        rate: How many flows may start or resume.
-        fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps.
-        order_by: It is refused, because the event of a flow comes again whenever the flow resumes.
-        unique_by: It is refused too. To start only one flow for a key, give it an ``event_id``.
-        once: True is refused: use ``Run.once`` instead.
-        using: The alias of Django's database for ``Run.once``.
+        name: The name of the flow and of its queue, instead of ``queue``.
+        max_attempts: A step fails permanently after this many failed attempts, including crashes.
+        backoff: The longest delay before a step's first retry, in seconds. It doubles with each retry, up to an hour,
+            and the actual delay is random below it.
+        retry_rules: Overrides ``max_attempts`` and ``backoff`` for certain exceptions and their subclasses, as in
+            ``{CardDeclined: RetryRule(max_attempts=1)}``.
+        max_crashes: A flow or a parallel step fails permanently after it has crashed this many processes.
+        timeout: The seconds that one attempt of a step may take, or None for no limit.
         keep_results: The seconds for which the result is kept. The default is 7 days.
+        using: The alias of Django's database for ``Run.once``.
+        every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one flow,
+            however many workers run. By default, runs do not overlap.
+        missed: What is enqueued for the times when no worker ran: a flow for the ``"latest"``, one for ``"all"`` of
+            them (up to 1,000), or ``"none"``.
+        limit: How many flows may execute at the same time, on all workers together. A flow that waits does not count.
+        rate: How many flows may start or resume on all workers together, as in ``"100/m"`` (s, m, h, d).
+        limit_by: A key, such as the name of a parameter, to which ``limit`` and ``rate`` apply separately.
+        fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps.
+        priorities: The flows may have any ``priority``. A key or a limit allows that anyway.
+        concurrency: How many flows execute at once in each process, up to 1,000. Without it and ``processes``,
+            ``postroom worker`` chooses both by itself, and ``process_queue`` by default executes one flow at a time.
+            If you give only one of the two, the other is 1.
+        processes: How many of a worker's processes execute these flows, up to 256. See ``concurrency``.
+        thread_safe: False executes each flow alone in its process. It excludes ``concurrency`` above 1.
+        dedicated: The queue shares no process with others.
+        prefetch: How many flows a worker holds. By default it holds about one second of work.
+        recycle_events: A worker replaces a process that executes this flow after this many jobs, including those of
+            other queues. Each start or resumption of a flow counts as one, and so does each parallel step.
+        recycle_memory: A worker replaces such a process when it uses this many bytes of memory.
+        burst: The warning and critical thresholds of ``postroom check queues`` for a backlog that is under 5 minutes
+            old, in seconds of estimated drain time.
+        steady: The same thresholds for an older backlog.
+        version: The version of the arguments. A flow with a newer version waits for a worker with newer code.
+        upgrade: ``upgrade(data, version)`` converts the parsed JSON of an older version's arguments. It is required
+            if ``version`` is above 1.
+        max_bytes: ``enqueue`` refuses arguments whose JSON is larger. The default is 1 MiB, and the maximum 16 MiB.
+        search_by: Up to 10 fields of the arguments' JSON by which finished flows can be found in the history.
+        keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
+        order_by: It is refused, because a flow is enqueued again whenever it resumes.
+        unique_by: It is refused too. To start only one flow for a key, give it a ``job_id``.
+        once: True is refused: use ``Run.once`` instead.
+        batch_size: It has no effect on a flow.
+        batch_seconds: It has no effect either.
 
     Raises:
         DeclarationError: The function cannot be a flow, or an option is invalid.

@@ -54,7 +54,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
 class Job(Observed[R_co], Protocol[P, R_co]):
     """A function that is decorated with ``@job``. Calling it runs it at once, in this process.
 
-    Functions such as ``event_status`` take a job in place of its queue.
+    Functions such as ``find_jobs`` take a job in place of its queue.
 
     Attributes:
         queue: The job's queue.
@@ -80,15 +80,15 @@ def job(function: Callable[P, R], /) -> Job[P, R]: ...
 @overload
 def job(name: str | None = None, **options: Unpack[JobOptions]) -> _Decorator: ...
 def job(name: Any = None, **options: Any) -> Any:
-    """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` stores its arguments, and a worker
-    process calls it with them. The function may be async, and gets the methods of ``Job``.
+    """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` stores its arguments, and a worker calls
+    it with them. The function may be async, and gets the methods of ``Job``.
 
-    Write ``@job``, or ``@job(…)`` with options. This declares a queue whose payload is a JSON object of the
-    arguments, validated against their annotations, and assigns the function to it. A key such as
-    ``order_by="user_id"`` names a parameter, and each parameter of a job with a schedule needs a default.
+    Write ``@job``, or ``@job(…)`` with options. The arguments are stored as JSON, and validated against their
+    annotations. Each option that takes seconds also takes a ``timedelta``. A key, as in ``order_by="user_id"``, is
+    the name of a parameter, a tuple of such names, or a function of the dict of arguments.
 
-    A consumer runs the decorators above and below ``@job``. If all of them stand below it and accept keywords,
-    they get the arguments by their names.
+    A worker runs the decorators above and below ``@job``. If all of them stand below it and accept keywords, they get
+    the arguments by their names.
 
     Args:
         name: The name of the job and of its own queue, by default that of the function.
@@ -97,12 +97,64 @@ def job(name: Any = None, **options: Any) -> Any:
         queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
             the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
             limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
-        **options: ``Queue`` describes ``max_attempts``, ``backoff``, ``max_crashes``, ``max_bytes``, ``version``,
-            ``upgrade``, ``order_by``, ``limit``, ``rate``, ``limit_by``, ``fair_by``, ``unique_by``, ``keep``,
-            ``debounce``, ``debounce_max``, ``priorities``, ``search_by`` and
-            ``keep_details``. ``assign_queue`` describes ``timeout``, ``concurrency``, ``processes``, ``dedicated``,
-            ``thread_safe``, ``prefetch``, ``recycle_events``, ``recycle_memory``, ``once``, ``using``,
-            ``keep_results``, ``burst``, ``steady``, ``every``, ``missed`` and ``retry_rules``.
+        max_attempts: The job becomes a dead letter after this many failed attempts, including crashes. The default is
+            10.
+        backoff: The longest delay before the first retry. It doubles with each retry, up to an hour, and the actual
+            delay is random below it. The default is 5 seconds.
+        retry_rules: Overrides ``max_attempts`` and ``backoff`` for certain exceptions and their subclasses.
+            ``{InvalidAddress: RetryRule(max_attempts=1)}`` makes the job a dead letter at once.
+        max_crashes: The job becomes a dead letter after it has crashed this many processes. A kill at the time limit
+            counts only towards ``max_attempts``. The default is 3.
+        timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
+            the job. If it does not end, its process is killed, by default 8 seconds later. The default is 300.
+        keep_results: The seconds for which the job's result, which must be JSON, and its output are kept: in the
+            broker, or with RabbitMQ in the application's database. By default they are not kept.
+        every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one job,
+            however many workers run, and after a crash perhaps twice with the same id. Each parameter needs a
+            default. By default, runs do not overlap.
+        missed: What is enqueued for the times when no worker ran: a job for the ``"latest"``, which is the default,
+            one for ``"all"`` of them (up to 1,000), or ``"none"``.
+        limit: How many jobs may run at the same time, on all workers together.
+        rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d).
+        limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
+        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
+            be combined with ``limit_by``.
+        priorities: The jobs may have any ``priority``. A key or a limit allows that anyway.
+        order_by: A key. Jobs with the same key run one at a time, in the order in which they were enqueued. The later
+            ones wait while a failed job is retried. It cannot be combined with ``unique_by``.
+        unique_by: A key. Of the waiting jobs with the same key, only one runs. Without ``limit_by``, the key also
+            applies to ``rate`` and ``limit``, and the declaration warns of that.
+        keep: Which job of a ``unique_by`` key runs: the ``"latest"`` of those that wait, which is the default, or the
+            ``"first"``. Then a new job is skipped while another waits, runs or awaits a retry.
+        debounce: With ``unique_by``, the seconds without a new job of its key after which a job runs.
+        debounce_max: The most seconds for which new jobs can postpone that, by default 10 times ``debounce``.
+        once: Runs the job in a transaction of Django or SQLAlchemy that records its id for 7 days, so that its writes
+            to that database take effect exactly once. It cannot be combined with ``unique_by``.
+        using: The alias of Django's database for ``once``, if it is not the default one.
+        concurrency: How many jobs run at once in each process, on threads or as async tasks, up to 1,000. Without it
+            and ``processes``, ``postroom worker`` chooses both by itself, and ``process_queue`` by default runs one
+            job at a time. If you give only one of the two, the other is 1.
+        processes: How many of a worker's processes run these jobs, up to 256. See ``concurrency``.
+        thread_safe: False runs each job alone in its process, and a plain function on the main thread. Use it for
+            pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
+        dedicated: The queue shares no process with others, and gets its own program in the files of ``postroom
+            deploy``.
+        prefetch: How many jobs a worker holds. By default it holds about one second of work, up to 500 jobs, but at
+            least as many as can run at once.
+        recycle_events: A worker replaces a process that runs this job after this many jobs, including those of other
+            queues. Use it for code that leaks memory.
+        recycle_memory: A worker replaces such a process when it uses this many bytes of memory.
+        version: The version of the arguments, 1 at first. A job with a newer version waits for a worker with newer
+            code.
+        upgrade: ``upgrade(data, version)`` converts the parsed JSON of an older version's arguments. It is required
+            if ``version`` is above 1.
+        max_bytes: ``enqueue`` refuses arguments whose JSON is larger. It is 1 MiB by default, and at most 16 MiB.
+        search_by: Up to 10 arguments or their fields by which finished jobs can be found in the history, as in
+            ``["order", "customer.email"]``.
+        keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
+        burst: The warning and critical thresholds of ``postroom check queues`` for a backlog that is under 5 minutes
+            old, in seconds of estimated drain time. The default is (120, 240).
+        steady: The same thresholds for an older backlog. The default is (30, 60).
 
     Raises:
         DeclarationError: The function cannot be a job, or an option is invalid.

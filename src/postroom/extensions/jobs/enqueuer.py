@@ -40,7 +40,7 @@ class EnqueueOptions(TypedDict, total=False):
 
 
 class Enqueuer(Generic[P]):
-    """Publishes calls of a job or a flow, with certain options of ``queue_json_publish``."""
+    """Enqueues calls of a job or a flow, with certain options of ``queue_json_publish``."""
 
     def __init__(self, definition: JobDefinition, options: PublishOptions) -> None:
         self._definition = definition
@@ -100,16 +100,34 @@ class Enqueuer(Generic[P]):
         return in_callers_transaction(publish, structs.asdict(self._options), f"{self._name}.aenqueue_many")
 
     def with_options(self, **options: Unpack[EnqueueOptions]) -> "Enqueuer[P]":
-        """Returns an object whose ``enqueue``, ``enqueue_many`` and their async forms publish with these options, as
+        """Returns an object whose ``enqueue``, ``enqueue_many`` and their async forms use these options, as
         in ``send_invite.with_options(delay=60).enqueue(7)``.
 
         ``enqueue_many`` refuses ``job_id``, and a job on a shared queue refuses another ``name`` than its own.
 
         Other Parameters:
-            job_id: The job's id, by default a new ULID.
-            **options: ``queue_json_publish`` describes ``delay``, ``at``, ``expires``, ``urgent``, ``priority``,
-                ``timeout``, ``hard_timeout``, ``event_id``, ``name``, ``headers``, ``outbox``, ``using`` and
-                ``connection``.
+            delay: Seconds or a ``timedelta`` until the job is due, up to a year. Not with ``order_by``.
+            at: The time at which the job is due, with a time zone, instead of a delay.
+            expires: Seconds or a ``timedelta`` after which the job is discarded instead of started or retried. A flow
+                that has begun does not expire.
+            urgent: The job overtakes the queue's waiting jobs that are not urgent. Not with ``order_by``.
+            priority: -2 to 2. Higher ones start first, but each fifth start goes to lower ones. The default is 0, and
+                ``urgent`` is 1. The others need a key, a limit or ``priorities=True``.
+            timeout: Seconds or a ``timedelta`` that replace the job's time limit.
+            hard_timeout: The run time after which the job's process is killed, within a second unless Celery's tasks
+                run there too. If ``timeout`` is not given, it is the same.
+            job_id: 1 to 128 printable characters, by default a new ULID. Pass your own to enqueue the same job again
+                after PublishUnknown. On a shared queue, ``@`` and the job's name are appended, and count towards the
+                length. The id is an idempotency key for flows and with ``once=True``; other jobs run duplicates too.
+            event_id: The name of ``job_id`` in Zulip's API. Give only one of the two.
+            name: The kind of job, which logs, commands, the dashboard and metrics show. Use a few fixed names of up
+                to 200 characters, without ids or personal data.
+            headers: Metadata that travels with the job.
+            outbox: False enqueues at once, even in a transaction.
+            using: In Django, the database whose transaction to join if several are open, by default the one named
+                "default", or else the first.
+            connection: Outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose
+                transaction to join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
         """
         check_names(f"job {self._name!r}: with_options", options, EnqueueOptions, PostroomError)
         changes: dict[str, Any] = dict(options)

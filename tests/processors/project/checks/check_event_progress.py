@@ -108,6 +108,17 @@ def test_what_is_shown_while_it_runs(settings: Any) -> None:
     assert '<progress value="0.250">' in html
 
 
+def test_the_tag_and_the_template_have_names_for_jobs(
+    db: None, client: Client, settings: Any, tmp_path: Path
+) -> None:
+    (tmp_path / "postroom").mkdir()
+    (tmp_path / "postroom" / "job_progress.html").write_text("our own progress")
+    settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
+    request = client.get("/page/").wsgi_request
+    template = Template('{% load postroom %}{% job_progress "exports" "7" %}')
+    assert "our own progress" in template.render(RequestContext(request))
+
+
 def test_mistakes(db: None, client: Client, settings: Any) -> None:
     assert "postroom-progress" not in client.get("/page/").content.decode()
     with pytest.raises(UnknownQueue, match="did you mean 'exports'"):
