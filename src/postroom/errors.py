@@ -1,4 +1,4 @@
-"""Everything Postroom raises. Each message says what happened, to which queue or event, and what to do."""
+"""Everything Postroom raises. Each message says what happened, to which queue or job, and what to do."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -9,7 +9,7 @@ HOW_TO_GIVE: Final = "call postroom.sqlalchemy.bind() or install Django's app po
 """The advice in errors of features that need the application's database."""
 
 NAME_THE_URL: Final = (
-    "A consumer needs its broker before any lifespan runs. So if a lifespan creates the engine, name the broker by "
+    "A worker needs its broker before any lifespan runs. So if a lifespan creates the engine, name the broker by "
     'its URL, as in configure(broker="postgresql://user@host/database")'
 )
 """The advice in errors about the broker ``database``."""
@@ -25,7 +25,7 @@ class SettingsError(PostroomError):
 
 
 class DeclarationError(PostroomError):
-    """A job, a queue or a worker has an invalid declaration. It is usually raised at import time."""
+    """A job, a queue or a handler has an invalid declaration. It is usually raised at import time."""
 
 
 class UnknownQueue(PostroomError):
@@ -51,10 +51,10 @@ class Unsupported(BrokerError):
 
 
 class PublishError(BrokerError):
-    """The broker did not confirm some events.
+    """The broker did not confirm some jobs.
 
     Attributes:
-        unpublished (tuple[str, ...]): Their ids. The other events of the call are stored.
+        unpublished (tuple[str, ...]): Their ids. The other jobs of the call are stored.
     """
 
     def __init__(self, message: str, unpublished: Sequence[str] = ()) -> None:
@@ -63,21 +63,21 @@ class PublishError(BrokerError):
 
 
 class NotPublished(PublishError):
-    """The events are certainly not in the queue: publishing them again makes no duplicate."""
+    """The jobs are certainly not in the queue: enqueueing them again makes no duplicate."""
 
 
 class PublishUnknown(PublishError):
-    """The events may be in the queue: the broker did not answer. Publish again with the same ``event_id``, so that a
-    duplicate can be recognised."""
+    """The jobs may be in the queue: the broker did not answer. Enqueue them again with the same ``job_id`` (or
+    ``event_id``), so that a duplicate can be recognised."""
 
 
 class OutboxError(PostroomError):
-    """The outbox in the application's database is missing, or cannot be written or read. A publish that raises it has
-    published nothing. In Django, ``manage.py migrate`` creates the outbox."""
+    """The outbox in the application's database is missing, or cannot be written or read. A call that raises it has
+    enqueued nothing. In Django, ``manage.py migrate`` creates the outbox."""
 
 
 class RequestFailed(PostroomError):
-    """The worker of a request raised an exception.
+    """The handler of a request raised an exception.
 
     Attributes:
         error (str): The exception's name, with its module unless it is built in or Postroom's own: ``ValueError``,
@@ -108,7 +108,7 @@ class StepFailed(PostroomError):
 
 
 class FlowChanged(PostroomError):
-    """A flow's code no longer matches its checkpoints. Its event is retried, and then becomes a dead letter with this
+    """A flow's code no longer matches its checkpoints. The flow is retried, and then becomes a dead letter with this
     message. Correct the code, and requeue the dead letter."""
 
 
@@ -118,7 +118,7 @@ class NoReply(PostroomError, TimeoutError):
 
 
 class JobFailed(PostroomError):
-    """The event of a job or a flow has ended without a result: it is a dead letter, or it was cancelled, dropped or
+    """A job or a flow has ended without a result: it is a dead letter, or it was cancelled, dropped or
     has expired.
 
     Attributes:
@@ -133,7 +133,7 @@ class JobFailed(PostroomError):
 
 
 class ResultTimeout(PostroomError, TimeoutError):
-    """The result of a job or a flow did not come in time. The message says where the event is. It may still run, so
+    """The result of a job or a flow did not come in time. The message says where the job is. It may still run, so
     wait again or cancel it."""
 
 

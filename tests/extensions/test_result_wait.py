@@ -202,7 +202,7 @@ def test_a_worker_may_wait_for_another_queue_but_not_for_its_own(postroom):
         return inner.result(inner.enqueue())
 
     assert outer.result(outer.enqueue(False)) == 1
-    with pytest.raises(JobFailed, match=r"a worker of queue 'shared' cannot wait for .* job 'sibling'"):
+    with pytest.raises(JobFailed, match=r"a job of queue 'shared' cannot wait for .* job 'sibling'"):
         outer.result(outer.enqueue(True))
 
 

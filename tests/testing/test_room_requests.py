@@ -84,5 +84,5 @@ def test_a_retry_is_run_at_once_up_to_the_deadline(postroom: Room) -> None:
 
 
 def test_without_a_worker_nobody_waits(postroom: Room) -> None:
-    with pytest.raises(NoReply, match="the queue 'nobody' has no worker in this test"):
+    with pytest.raises(NoReply, match="the queue 'nobody' has no handler in this test"):
         queue_json_request(Queue("nobody"), 1)

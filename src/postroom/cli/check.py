@@ -219,7 +219,7 @@ def _forbidden_file() -> str | None:
     except OSError:
         pass  # this user may not enter its folder
     return (
-        f"this user may not use {file}: run the check as the consumers' user (sudo -u USER), or let cron run it and "
+        f"this user may not use {file}: run the check as the workers' user (sudo -u USER), or let cron run it and "
         "read the result with --cron-read (postroom deploy cron, postroom deploy nagios)"
     )
 

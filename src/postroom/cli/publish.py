@@ -74,7 +74,7 @@ def run(args: Any) -> None:
             declared, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.job_id)
         )
         show(event)
-        record(broker, args, "publish", declared.name, f"published {event} to {declared.name}")
+        record(broker, args, "publish", declared.name, f"enqueued {event} in {declared.name}")
         return
     if args.job_id is not None:
         raise UsageError("--job-id is for one job, with its JSON on the command line")
@@ -86,7 +86,7 @@ def run(args: Any) -> None:
             published += _publish(declared, window, args, published)
     finally:
         if published:
-            record(broker, args, "publish", declared.name, f"published {counted(published)} to {declared.name}")
+            record(broker, args, "publish", declared.name, f"enqueued {counted(published, 'job')} in {declared.name}")
     show(f"{counted(published, 'job')} enqueued in {declared.name}")
 
 

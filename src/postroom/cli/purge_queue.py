@@ -41,7 +41,6 @@ def run(args: Any) -> int:
         broker = broker_with_queue(args)
         queues = {args.name: broker.figures(args.name)}
     noun = "dead letter" if args.dead else "job"
-    audit_noun = "dead letter" if args.dead else "event"
     there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())
     which = counted(len(queues), "queue") if args.all else args.name
     if not confirmed(f"Delete {counted(there, noun)} of {which}, for good?", args.yes):
@@ -49,7 +48,7 @@ def run(args: Any) -> int:
         return 1
     for name in queues:
         gone = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
-        record(broker, args, "purge", name, f"deleted {counted(gone, audit_noun)} of {name}")
+        record(broker, args, "purge", name, f"deleted {counted(gone, noun)} of {name}")
         show(f"{counted(gone, noun)} of {name} deleted")
     if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():
         show("delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive")

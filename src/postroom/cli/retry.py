@@ -38,6 +38,6 @@ def run(args: Any) -> int:
 
         return for_each_id(args, broker, make_due, "is due", "is neither retrying nor scheduled")
     number = retry_failed_events(broker, args.name)
-    record(broker, args, "retry", args.name, f"made {counted(number)} of {args.name} due")
+    record(broker, args, "retry", args.name, f"made {counted(number, 'job')} of {args.name} due")
     show(f"{counted(number, 'job')} of {args.name} {'is' if number == 1 else 'are'} due")
     return 0

@@ -26,7 +26,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the running events, longest first, then other consumers, then the stacks of long-running workers.
+    """Prints the running events, longest first, then other consumers, then the stacks of long-running handlers.
     Names on stderr the queues for which some consumer did not answer."""
     listed = list_queues(broker_for(args), args.names, [], everyone=True)
     reports = [report for state in listed.queues for report in state.reports]

@@ -155,9 +155,9 @@ def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
         try:
             number = apply_action(broker, args.action, queue, marks)
         except (PostroomError, KeyboardInterrupt):  # some events may have been changed
-            record(broker, args, args.action, queue, f"{done} events of {queue}, but not all")
+            record(broker, args, args.action, queue, f"{done} jobs of {queue}, but not all")
             raise
-        record(broker, args, args.action, queue, f"{done} {counted(number)} of {queue}")
+        record(broker, args, args.action, queue, f"{done} {counted(number, 'job')} of {queue}")
         gone = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
         show(f"{counted(number, 'job')} of {queue} {done}{gone}", file=sys.stderr if args.json else sys.stdout)
     return 0

@@ -1,6 +1,6 @@
 """The built-in features. Each reaches the core only through ``postroom.extend``.
 
-A process imports one only when something in ``CATALOG`` asks for it. Among those that wrap the same worker, an
+A process imports one only when something in ``CATALOG`` asks for it. Among those that wrap the same handler, an
 earlier entry is the outer one: so a result is stored before ``once`` commits, and no crash loses it.
 """
 

@@ -20,7 +20,7 @@ State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unkno
 
 
 class EventStatus(ResponseStruct, frozen=True):
-    """An event at one moment. A FastAPI endpoint can return it, and ``dict(status)`` is its JSON data. Its states
+    """A job at one moment. A FastAPI endpoint can return it, and ``dict(status)`` is its JSON data. Its states
     are:
 
     - ``delayed``: it is not due yet, or waits for its next attempt
@@ -30,19 +30,19 @@ class EventStatus(ResponseStruct, frozen=True):
     - ``done``
     - ``dead``: it is a dead letter, or was one
     - ``unknown``: it is not in its queue, and no result is kept. ``outcome`` says whether it has ended. On RabbitMQ,
-      a ready event without ``keep_results`` is ``unknown`` too
+      a ready job without ``keep_results`` is ``unknown`` too
 
     Attributes:
         state: One of the states above.
         attempt: The number of the latest attempt, or of the next one; 1 at first.
-        error: What the last attempt failed with, why the event has ended without a result, or why its result was not
+        error: What the last attempt failed with, why the job has ended without a result, or why its result was not
             kept.
         due: In how many seconds it is due, if it is delayed.
-        progress: What its worker has reported, while it runs. For a flow that waits, how many of its parallel steps
+        progress: What the job has reported, while it runs. For a flow that waits, how many of its parallel steps
             are done.
-        result: What the worker has returned, as JSON data, if the queue has ``keep_results``.
+        result: What the job has returned, as JSON data, if the queue has ``keep_results``.
         outcome: ``succeeded``, ``failed``, ``cancelled`` or ``dropped``, for as long as the history knows. None if
-            the event has not ended, or is not known.
+            the job has not ended, or is not known.
     """
 
     state: State
@@ -66,7 +66,7 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.
-        event_id: The id that the publish has returned.
+        event_id: The id that ``enqueue`` or the publish has returned.
 
     Raises:
         UnknownQueue: No queue has this name.

@@ -1,4 +1,4 @@
-"""The decorator ``@flow``, which declares a flow's worker and its two companion queues."""
+"""The decorator ``@flow``, which declares a flow's handler and its two companion queues."""
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
@@ -201,13 +201,13 @@ class DeclareFlow(AssignQueue, frozen=True):
         async def consume_async(event: Any) -> Any:
             return await run_async_flow(definition(), partial(replay, declared.call_async), event)
 
-        worker: Any = consume_async if is_async else consume
-        name_after(worker, target)
-        worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
-        worker.is_job = True
+        handler: Any = consume_async if is_async else consume
+        name_after(handler, target)
+        handler.__annotations__, handler.function, handler.using = {"event": payload}, target, self.using
+        handler.is_job = True
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
         extensions = ("flows",) if self.every is None else ("periodic_flows", "flows")
-        assignment = declaration.assignment_for(worker, extensions, (steps_queue(name), signals_queue(name)))
+        assignment = declaration.assignment_for(handler, extensions, (steps_queue(name), signals_queue(name)))
         is_periodic = assignment.schedule is not None and arguments.by_name
         job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
         register(structs.replace(assignment, calls=job, role=QueueRole.FLOW))
@@ -250,7 +250,7 @@ def _check(given: DeclareFlow, target: Any) -> None:
     has_keyed_queue = isinstance(queue, Queue) and (queue.order is not None or queue.unique)
     if has_keyed_queue or given.order_by or given.unique_by:
         raise DeclarationError(
-            f"flow {name} cannot have order_by or unique_by, because its event comes again each time that it "
+            f"flow {name} cannot have order_by or unique_by, because it is enqueued again each time that it "
             "resumes. To start only one flow for a key, enqueue it with with_options(job_id=…)"
         )
     if _is_async(target) and not inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is Run:
@@ -290,7 +290,7 @@ def _parameters(name: str, target: Callable[..., Any]) -> tuple[FlowArguments, A
 
 
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:
-    """Declares the queue and the worker for a flow's parallel steps."""
+    """Declares the queue and the handler for a flow's parallel steps."""
     queue = find_queue(name)
     inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details", "priorities")
     limits = {option: getattr(queue, option) for option in inherited}
@@ -311,13 +311,13 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
         limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
     of_steps: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
-    worker: Any = run_async_step if is_async else run_step
-    worker.is_job = True
-    for_steps._register(worker, extensions=("flows",), role=QueueRole.STEPS)
+    handler: Any = run_async_step if is_async else run_step
+    handler.is_job = True
+    for_steps._register(handler, extensions=("flows",), role=QueueRole.STEPS)
 
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:
-    """Declares the queue and the worker for a flow's notifications, timeouts and cancellations."""
+    """Declares the queue and the handler for a flow's notifications, timeouts and cancellations."""
     max_bytes = find_queue(name).max_bytes
     # With the field's name, consumers would also order the signals that are published without a key.
     of_signals: Queue[Any] = Queue(

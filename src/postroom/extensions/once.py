@@ -1,4 +1,4 @@
-"""``once=True``: the worker runs in a transaction that also records its event's id, unless that is recorded
+"""``once=True``: the handler runs in a transaction that also records its event's id, unless that is recorded
 already."""
 
 import logging
@@ -32,15 +32,15 @@ log = logging.getLogger("postroom")
 
 
 class Once(Extension):
-    """The extension for workers declared ``once=True``, and for events that cancel another event."""
+    """The extension for handlers declared ``once=True``, and for events that cancel another event."""
 
     def __init__(self) -> None:
-        self._inboxes: dict[str, Inbox] = {}  # of the workers that have started
+        self._inboxes: dict[str, Inbox] = {}  # of the handlers that have started
         self._assignments: dict[str, Assignment] = {}
 
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the application has no database for the records, or one that cannot serve an
-        async worker."""
+        async handler."""
         if current().database is None and current().registry.lifespans:
             return  # a lifespan may bind the database, so ``wrap`` decides
         with suppress(SettingsError):  # the application may create its engine when it starts
@@ -48,7 +48,7 @@ class Once(Extension):
             _inbox(queue)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Returns a handler that runs a ``once=True`` worker in a transaction that records its events, and skips
+        """Wraps a ``once=True`` handler so that it runs in a transaction that records its events, and skips
         events that are recorded already. A job that a flow calls opens its own, which also stores its result. Raises
         PostroomError if the table is missing."""
         bridge, assignment = _bridge(queue), assignments()[queue]
@@ -77,19 +77,20 @@ class Once(Extension):
         return run_once_async
 
     def admit(self, queue: str, message: Message) -> None:
-        """Raises Unsupported if a request or a flow awaits a ``once=True`` worker's result, which a second delivery
-        would not give. Drops an event that cancels another, after recording the id if the worker is ``once=True``."""
+        """Raises Unsupported if a request or a flow awaits a ``once=True`` handler's result, which a second delivery
+        would not give. Drops an event that cancels another, after recording the id if the handler is
+        ``once=True``."""
         its = self._assignments[queue].for_event(message.headers) if queue in self._assignments else None
         inbox = self._inboxes.get(queue) if its is not None and its.options.once else None
         if inbox is not None and h.awaits_result(message.headers) and h.STEP_OPTIONS not in message.headers:
             raise Unsupported(
-                f"queue {queue!r} has a worker declared once=True, which returns no results for requests and flows; "
-                "publish to it instead"
+                f"queue {queue!r} is declared once=True, which returns no results for requests and flows; "
+                "enqueue its job instead"
             )
         if message.headers.get(h.CANCELS) is not True:
             return
         if its is None or inbox is None:
-            raise Drop("it cancels an event, which can still run, because the worker is not once=True")
+            raise Drop("it cancels a job, which can still run, because it is not once=True")
         new = inbox.recording([id_for_job(its.route.job, message.id)], bool)
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
@@ -130,30 +131,30 @@ def _inbox(queue: str) -> Inbox:
 
 def _bridge(queue: str) -> Bridge | None:
     is_async = assignments()[queue].kind.is_async
-    return _database(queue).bridge(f"the async worker of queue {queue!r}") if is_async else None
+    return _database(queue).bridge(f"the async handler of queue {queue!r}") if is_async else None
 
 
 def _database(queue: str) -> ApplicationDatabase:
     database = current().database
     if database is None:
         raise DeclarationError(
-            f"queue {queue!r} has a worker declared once=True, which needs the application's database: "
-            f"{HOW_TO_GIVE}, or remove once=True and make the worker idempotent. {NAME_THE_FACTORY}"
+            f"queue {queue!r} is declared once=True, which needs the application's database: "
+            f"{HOW_TO_GIVE}, or remove once=True and make the job idempotent. {NAME_THE_FACTORY}"
         )
     return database
 
 
 def _run_new(handler: Handler, attempt: Attempt, keep_results: float | None, new: list[int]) -> Any:
-    """Runs the worker with the events at the indexes ``new``, and returns its result. The other events are logged as
-    duplicates. If none is new, the worker does not run."""
+    """Runs the handler with the events at the indexes ``new``, and returns its result. The other events are logged as
+    duplicates. If none is new, the handler does not run."""
     if len(new) == len(attempt.events):
         return handler(attempt)
     for index in set(range(len(attempt.events))).difference(new):
-        text = "%s %s was consumed before: it is acknowledged without running again"
+        text = "%s %s has run before: it is acknowledged without running again"
         log.info(text, attempt.queue, attempt.events[index].id)
     if not new:
         if keep_results:
-            from .results.outcomes import note_skipped  # most workers keep no results
+            from .results.outcomes import note_skipped  # most handlers keep no results
 
             note_skipped(attempt.queue, attempt.messages[0], keep_results)
         return None

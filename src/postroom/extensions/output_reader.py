@@ -65,7 +65,7 @@ class Output:
         refuse_on_a_loop("a for loop over output", "its chunks with async for")
         reading = self._begin()
         if current().test_relay is not None:
-            reading.run_workers()
+            reading.run_handlers()
         while not reading.is_over:
             if reading.needs_check:
                 reading.check()
@@ -83,7 +83,7 @@ class Output:
 
         reading = await asyncio.to_thread(self._begin)
         if (test := current().test_relay) is not None:
-            await test.call_in_thread(reading.run_workers)
+            await test.call_in_thread(reading.run_handlers)
         while not reading.is_over:
             if reading.needs_check:
                 await asyncio.to_thread(reading.check)
@@ -128,7 +128,7 @@ class _Reading:
             return True
         return not (self._has_ended or self._has_more) and time.monotonic() - self._last_check >= END_CHECK_INTERVAL
 
-    def run_workers(self) -> None:
+    def run_handlers(self) -> None:
         try:
             self._wait.run_in_test()
         except (JobFailed, ResultTimeout) as error:

@@ -93,13 +93,13 @@ class ResultWait:
         return self._value(row)
 
     def run_in_test(self) -> StoredOutcome:
-        """Returns the event's row in a test, after running the workers if it has not ended. Raises ResultTimeout at
+        """Returns the event's row in a test, after running the handlers if it has not ended. Raises ResultTimeout at
         once if it has still not ended, because waiting would change nothing."""
         test = current().test_relay
         assert test is not None
         if self._look(is_last=False) is None:
             self._refuse_own_queue()
-            test.run_workers()
+            test.run_handlers()
         row = self._look(is_last=True)
         assert row is not None
         return row
@@ -118,7 +118,7 @@ class ResultWait:
 
     def _poll(self) -> StoredOutcome | None:
         """Returns the row of an event that is done, or None to keep waiting, also if the broker is unavailable.
-        Raises JobFailed, and after the timeout ResultTimeout or BrokerError. Raises PostroomError if a worker would
+        Raises JobFailed, and after the timeout ResultTimeout or BrokerError. Raises PostroomError if a handler would
         wait for its own queue."""
         is_last = time.monotonic() - self._began >= self._timeout
         results(self._queue)  # raises Unsupported if there is no table, which waiting would not change
@@ -187,12 +187,12 @@ class ResultWait:
         return ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(facts)}")
 
     def _when(self) -> str:
-        return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's workers have run"
+        return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's jobs have run"
 
     def _refuse_own_queue(self) -> None:
         if (attempt := running.get()) is not None and self._queue in (attempt.queue, owning_queue(attempt.queue)):
             raise PostroomError(
-                f"a worker of queue {attempt.queue!r} cannot wait for {self._what}, which may need that worker: "
+                f"a job of queue {attempt.queue!r} cannot wait for {self._what}, which may need its slot: "
                 "call the function directly, give the job another queue, or use the steps of a flow"
             )
 

@@ -1,4 +1,4 @@
-"""OpenTelemetry: puts a publish, its consume, and the events that the worker publishes into one trace.
+"""OpenTelemetry: puts a publish, its consume, and the events that the handler publishes into one trace.
 
 It applies only if the application has imported OpenTelemetry's SDK. The context travels in the headers that the
 configured propagators write, so a retry belongs to the same trace, and other programs can continue it.

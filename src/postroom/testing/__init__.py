@@ -1,4 +1,4 @@
-"""For tests: shows what was published, and runs the workers in the test's process.
+"""For tests: shows what was published, and runs the handlers in the test's process.
 
 With pytest, the fixture ``postroom``::
 

@@ -1,4 +1,4 @@
-"""The application under test: whether it uses Django, and where its workers are."""
+"""The application under test: whether it uses Django, and where its handlers are."""
 
 from contextvars import Context, copy_context
 
@@ -14,8 +14,8 @@ def django_is_used() -> bool:
     return apps is not None and bool(apps.apps.ready)
 
 
-def worker_context() -> Context:
-    """Returns the context in which workers start. It has the test's context variables, but the project's default
+def handler_context() -> Context:
+    """Returns the context in which handlers start. It has the test's context variables, but the project's default
     language, time zone and URLs, as in a worker's process."""
     context = copy_context()
     if django_is_used():
@@ -36,7 +36,8 @@ def _use_settings() -> None:
 
 
 def load_handlers() -> None:
-    """Imports the workers of Django's apps, or of the setting ``app``. Otherwise the test must import them itself."""
+    """Imports the handlers of Django's apps, or of the setting ``app``. Otherwise the test must import them
+    itself."""
     if django_is_used():
         from postroom.django.apps import import_handlers
 

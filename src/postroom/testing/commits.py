@@ -38,9 +38,9 @@ T = TypeVar("T")
 class Commits:
     """Implements ``runtime.database.TestRelay``. Any thread may use it."""
 
-    def __init__(self, run_workers: Callable[[], None], commit: Callable[[], None]) -> None:
+    def __init__(self, run_handlers: Callable[[], None], commit: Callable[[], None]) -> None:
         self.commit = commit
-        self.run_workers = run_workers
+        self.run_handlers = run_handlers
         self._lock = threading.RLock()
         self._writes: list[Write] = []
         self._at_end = ExitStack()

@@ -1,4 +1,4 @@
-"""Runs the workers until no event is left: an inline consumer whose clock jumps to the next thing that is due."""
+"""Runs the handlers until no event is left: an inline consumer whose clock jumps to the next thing that is due."""
 
 import random
 import time
@@ -41,11 +41,11 @@ ERRORS = (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
 
 
 class NotConsumed(PostroomError):
-    """An event failed in a test, but not by an exception of its worker: it could not be decoded."""
+    """An event failed in a test, but not by an exception of its handler: it could not be decoded."""
 
 
 class Drain(InlineConsumer):
-    """Runs the workers once until the queues, or the queue ``only``, are empty. Calls ``commit`` after each run.
+    """Runs the handlers once until the queues, or the queue ``only``, are empty. Calls ``commit`` after each run.
     Without ``timeouts``, the timers of flows' waits are held back."""
 
     def __init__(
@@ -68,8 +68,8 @@ class Drain(InlineConsumer):
         )
 
     def drain(self) -> Drained:
-        """Runs the workers, with the broker's clock frozen, until no event is left, and returns the counts. Raises
-        PostroomError if events keep coming and, with ``raises``, what a worker or a function of ``on_buried``
+        """Runs the handlers, with the broker's clock frozen, until no event is left, and returns the counts. Raises
+        PostroomError if events keep coming and, with ``raises``, what a handler or a function of ``on_buried``
         raised."""
         with self.broker.frozen(), closing(self._loop), loop_for_drain() as handlers_loop:
             current_loop.set(handlers_loop)
@@ -111,7 +111,7 @@ class Drain(InlineConsumer):
         return self.drained
 
     def runner_for(self, queue: str) -> QueueRunner:
-        """Returns a queue's runner. In Django an async worker runs synchronously, to use the test's transaction."""
+        """Returns a queue's runner. In Django an async handler runs synchronously, to use the test's transaction."""
         loop = current_loop.get()
         to_sync = loop.to_sync if isinstance(loop, DjangoLoop) else None
         # The caller of a request waits in real time, however far the test's clock is set forward.
@@ -120,7 +120,7 @@ class Drain(InlineConsumer):
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
         if self._runs == MAX_RUNS:
             raise PostroomError(
-                f"the queues are not empty after {MAX_RUNS:,} runs; does a worker publish to its own queue, or raise "
+                f"the queues are not empty after {MAX_RUNS:,} runs; does a job enqueue itself, or raise "
                 f"Retry, without end? So far: {self._counted()}"
             )
         self._runs += 1

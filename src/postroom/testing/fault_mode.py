@@ -36,19 +36,20 @@ class Faults(ContextDecorator):
             postroom.drain()
             assert Account.objects.get().balance == 10, dealt
 
-    Each fault is given as the probability, from 0 to 1, that an event meets it. The ``with`` statement gives the
+    Each fault is given as the probability, from 0 to 1, that a job meets it. The ``with`` statement gives the
     ``seed``, and the counts ``twice``, ``out_of_order``, ``late`` and ``crashed``.
 
-    If a queue has ``order_by``, the order of each key is kept. Each event comes twice or late at most once, out of
-    order at most three times, and crashes at most twice. Faults never bury an event, and ``drain`` counts it as
+    If a queue has ``order_by``, the order of each key is kept. Each job comes twice or late at most once, out of
+    order at most three times, and crashes at most twice. Faults never bury a job, and ``drain`` counts it as
     ``done`` once.
 
     Args:
-        twice: The event is delivered again after it was done; to a batch worker perhaps twice in one batch.
-        out_of_order: Later events of its queue come first.
+        twice: The job is delivered again after it was done; to a batch handler perhaps twice in one batch.
+        out_of_order: Later jobs of its queue come first.
         late: It comes up to 10 minutes later. The drain's clock jumps.
-        crash_after_effect: The executor dies after ``consume`` has returned. The event comes again: a single one
-            later, a batch in halves. A new instance of the worker runs it, and ``stop`` of the old one is not called.
+        crash_after_effect: The executor dies after the function has returned. The job comes again: a single one
+            later, a batch in halves. A new instance of the handler runs it, and ``stop`` of the old one is not
+            called.
         seed: Repeats the faults of another run. Without it they are random, and a failing test shows the seed.
 
     Raises:

@@ -40,7 +40,7 @@ class FaultyDrain(Drain):
                 self.settlement.postpone(event, self.faults.dice.uniform(*LATE))
             else:
                 taken.append(event)
-        # Half of all duplicates of a batch worker are in one batch. The others come later.
+        # Half of all duplicates of a batch handler are in one batch. The others come later.
         doubles = [
             self.deliveries.in_flight.arrived(self.broker.double(each.delivery))
             for each in taken
@@ -74,7 +74,7 @@ class FaultyDrain(Drain):
                 super().count_done([event])
 
     def _crash(self, events: list[InFlightEvent]) -> None:
-        """Simulates an executor that dies before it has reported these events: discards the worker's instance, and
+        """Simulates an executor that dies before it has reported these events: discards the handler's instance, and
         has the events run again, a batch in halves. Never buries one."""
         del self.reports[events[0].delivery.queue]  # not stopped: it is dead
         guilty, groups = blame([events], [])

@@ -1,4 +1,4 @@
-"""Chooses the event loop on which a test's async workers run."""
+"""Chooses the event loop on which a test's async handlers run."""
 
 import asyncio
 import atexit
@@ -25,10 +25,10 @@ _drains: list[None] = []  # an item for each drain that uses the lasting loop; s
 
 @contextmanager
 def loop_for_drain() -> Iterator[HandlerLoop]:
-    """Yields the loop on which a drain runs async workers: that of an enclosing drain, the one that awaits the drain
+    """Yields the loop on which a drain runs async handlers: that of an enclosing drain, the one that awaits the drain
     or a request, or the one on which a test client runs the application's lifespan. Otherwise Django gets a new loop,
     and other applications one that lasts for all tests, so that pooled connections stay usable."""
-    outer = current_loop.get(None)  # a worker has sent a request
+    outer = current_loop.get(None)  # a handler has sent a request
     lasting = _lasting(os.getpid())
     others = (each.loop for each in current().registry.lifespans.values() if not lasting.owns(each.loop))
     running = awaiting.get() or next(filter(None, others), None)
@@ -66,15 +66,15 @@ class DjangoLoop(HandlerLoop):
         super().__init__(running)
         self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
 
-    def to_sync(self, worker: Callable[[Any], Awaitable[Any]]) -> Callable[[Any], Any]:
-        """Returns a plain function that runs an async worker on this loop."""
+    def to_sync(self, handler: Callable[[Any], Awaitable[Any]]) -> Callable[[Any], Any]:
+        """Returns a plain function that runs an async handler on this loop."""
         from asgiref.sync import SyncToAsync, async_to_sync
 
         def consume(payload: Any) -> Any:
             # Otherwise async_to_sync would create a loop for each event.
             SyncToAsync.threadlocal.main_event_loop = self.loop
             SyncToAsync.threadlocal.main_event_loop_pid = os.getpid()
-            return async_to_sync(worker)(payload)
+            return async_to_sync(handler)(payload)
 
         return consume
 

@@ -29,7 +29,7 @@ from postroom.live.outcomes import OUTCOME
 from postroom.live.send import EVENTS, LATEST, REVOKED, TO
 from postroom.live.token import own_audience
 
-from .application import load_handlers, worker_context
+from .application import handler_context, load_handlers
 from .commits import Commits
 from .drain import Drain
 from .drained import Drained
@@ -80,10 +80,10 @@ class PostroomFixture:
     @overload
     def published(self, queue: QueueLike) -> list[Any]: ...
     def published(self, queue: QueueLike) -> list[Any]:
-        """Returns the payloads that this test has published to a queue, in order, decoded as a worker gets them.
-        Consumed ones are included.
+        """Returns the payloads that this test has enqueued in a queue, in order, decoded as a handler gets them.
+        Jobs that have run are included.
 
-        In Django's TestCase, first does what the commit would do. Other events of a transaction count after its
+        In Django's TestCase, first does what the commit would do. Other jobs of a transaction count after its
         commit, or after that of their session.
 
         Args:
@@ -124,23 +124,23 @@ class PostroomFixture:
         return list(self._revoked)
 
     def drain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
-        """Runs the workers in this process until no event is left.
+        """Runs the jobs in this process until none is left.
 
-        JSON, middleware, retries and dead letters work as in production. Delayed and retried events run at once, in
+        JSON, middleware, retries and dead letters work as in production. Delayed and retried jobs run at once, in
         order. Only the steps of async flows have time limits.
 
         Args:
-            raises: Raises the first exception of a worker, after the event was rescheduled or buried. With False,
+            raises: Raises the first exception of a job, after the job was rescheduled or buried. With False,
                 exceptions are only counted. A retry of a Celery task is not raised.
             timeouts: With False, a flow's wait does not time out, so that the test can notify the flow afterwards.
 
         Returns:
-            The numbers of events that are ``done``, ``buried`` or ``dropped``, and of those that are ``left`` because
-            their queue has no worker. ``failed`` and ``retried`` (by ``Retry``) count attempts, so one event may
+            The numbers of jobs that are ``done``, ``buried`` or ``dropped``, and of those that are ``left`` because
+            their queue has no handler. ``failed`` and ``retried`` (by ``Retry``) count attempts, so one job may
             count several times.
 
         Raises:
-            PostroomError: Events are left after 10,000 runs, or an event loop is running: use ``adrain`` there.
+            PostroomError: Jobs are left after 10,000 runs, or an event loop is running: use ``adrain`` there.
         """
         if asyncio._get_running_loop() is not None:
             raise PostroomError("drain() would block the running event loop: await adrain() instead")
@@ -151,27 +151,27 @@ class PostroomFixture:
 
     def _drain(self, raises: bool, only: str | None = None, timeouts: bool = True) -> Drained:
         kind = FaultyDrain if Faults.active else Drain
-        return worker_context().run(kind(self._broker, raises, self._commit, only, timeouts).drain)
+        return handler_context().run(kind(self._broker, raises, self._commit, only, timeouts).drain)
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
-        """Runs the workers like ``drain``, for async tests. Async workers and lifespans run on the caller's event
-        loop. Other workers run on another thread: in Django on the one that has the test's transaction."""
+        """Runs the jobs like ``drain``, for async tests. Async jobs and lifespans run on the caller's event
+        loop. Other jobs run on another thread: in Django on the one that has the test's transaction."""
         return await self.commits.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
     def _run_handlers(self) -> None:
-        """Drains the queues for a caller of ``result``, without raising workers' exceptions. Callers hold a lock, so
-        that no worker is still running when one returns. A worker skips the lock, because it is inside a drain
+        """Drains the queues for a caller of ``result``, without raising handlers' exceptions. Callers hold a lock, so
+        that no handler is still running when one returns. A handler skips the lock, because it is inside a drain
         already."""
         with self._running_handlers if running.get() is None else nullcontext():
             self.drain(raises=False)
 
     def answer(self, queue: str, identity: str) -> None:
         """Drains ``queue`` now, to answer the tested code's request with the id ``identity``. An exception of the
-        worker is the answer. If no worker replies, fails the request with NoReply."""
+        handler is the answer. If no handler replies, fails the request with NoReply."""
         load_handlers()
         self._drain(False, only=queue)
         self._broker.pending.fail(
-            identity, NoReply(f"the queue {queue!r} has no worker in this test, or it is paused: nobody can reply")
+            identity, NoReply(f"the queue {queue!r} has no handler in this test, or it is paused: nobody can reply")
         )
 
     def record(self, queue: str, messages: Sequence[Message]) -> None:

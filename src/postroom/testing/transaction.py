@@ -44,7 +44,7 @@ class TestTransaction:
         for alias, connection in self._connections:
             if len(connection.run_on_commit) > self._done[alias] and (alias, connection) not in here:
                 raise PostroomError(
-                    f"this test's events in database {alias!r} can be published only on the thread of its "
+                    f"this test's jobs in database {alias!r} can be enqueued only on the thread of its "
                     "transaction: in an async test `await adrain()`, or "
                     "`await sync_to_async(postroom.published)(queue)`"
                 )

@@ -55,7 +55,7 @@ def test_once_needs_django(stage: Stage) -> None:
     )
     consumer = stage.consumer("--all", app="once_app", PYTHONPATH=f"{stage.folder}:src:.")
     assert consumer.wait(PATIENCE) == 1
-    assert "queue 'once' has a worker declared once=True, which needs the application's database" in stage.log()
+    assert "queue 'once' is declared once=True, which needs the application's database" in stage.log()
     assert "Traceback" not in stage.log()
 
 

@@ -195,7 +195,7 @@ def test_a_known_id_is_acknowledged_without_running(
     publish("batches", 2, "A")  # another queue may have the same id
     assert postroom.drain() == Drained(done=2)
     assert (entries(app), books.runs, recorded(app)) == ([1, 2], {1: 1, 2: 1}, ["A", "A"])
-    assert caplog.text.count("single A was consumed before") == 2
+    assert caplog.text.count("single A has run before") == 2
 
 
 IDS = ["ab", "AB", "Ab", "áb", "ab ", "ß", "ss", "x" * 128, "X" * 128, "#" + "0" * 64, "AB ", "\N{BLACK HEART SUIT}"]
@@ -275,7 +275,7 @@ def test_a_publish_is_part_of_the_transaction(app: Application, postroom: Room) 
 
 
 def test_a_request_is_refused(app: Application, books: Books) -> None:
-    with pytest.raises(RequestFailed, match="'single' has a worker declared once=True, which returns no results"):
+    with pytest.raises(RequestFailed, match="'single' is declared once=True, which returns no results"):
         queue_json_request("single", (1, "ok"))
     assert entries(app) == []
 
@@ -372,7 +372,7 @@ def test_ids_count_as_new_if_their_worker_commits_by_itself_and_then_fails(
     with pytest.raises(ValueError, match=r"\[0, 1\]"):
         record(app, inbox, "AB", commit_and_fail)
     assert beside(app, inbox, "AB").result(PATIENCE) == [1]
-    assert "q: the worker is once=True, but it committed its transaction itself" in caplog.text
+    assert "q: the job is once=True, but it committed its transaction itself" in caplog.text
 
 
 @pytest.mark.medium
@@ -474,7 +474,7 @@ def test_a_worker_that_locks_sqlite_for_long_is_named_but_not_each_time(
     inbox = inbox_of("reports")
     for event in "AB":
         record(app, inbox, event, lambda _: time.sleep(0.1))
-    assert caplog.text.count("reports: the worker is once=True and kept SQLite database") == (app.vendor == "sqlite")
+    assert caplog.text.count("reports: the job is once=True and kept SQLite database") == (app.vendor == "sqlite")
 
 
 @pytest.mark.parametrize("off", [-30 * DAY, 30 * DAY])

@@ -305,7 +305,7 @@ def test_another_user_is_told_what_to_do(tmp_path: Path) -> None:
             text=True,
             check=True,
         )
-        assert f"this user may not use {name}/postroom.db: run the check as the consumers' user" in ran.stdout
+        assert f"this user may not use {name}/postroom.db: run the check as the workers' user" in ran.stdout
         assert ran.stdout.endswith("\n3\n")
 
 

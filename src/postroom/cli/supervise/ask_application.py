@@ -29,7 +29,7 @@ class Application(Struct):
     """What the supervisor needs to know about the application."""
 
     programs: dict[str, list[str]] = {}  # the setting ``programs``
-    workers: int = 0  # the number of queues that have a worker
+    workers: int = 0  # the number of queues that have a handler
     outbox: bool = False
     live: bool = False  # browsers receive live events
     needed_grace: float = 0.0
@@ -65,7 +65,7 @@ def _describe(app: str) -> Application:
         )
         if not answer.workers and not answer.programs:
             answer.mistake = (
-                "there is nothing to run: no queue has a worker, and the setting programs is empty. "
+                "there is nothing to run: no job or handler is declared, and the setting programs is empty. "
                 f"{NAME_THE_FACTORY}"
             )
         answer.folders = _folders(current.base_dir)

@@ -1,6 +1,6 @@
 """Flows: durable workflows. Each finished step is checkpointed, so an interrupted flow resumes after it.
 
-A flow is started by an event. Its worker replays the function from the top, and finished steps return their
+A flow is started by an event. Its handler replays the function from the top, and finished steps return their
 checkpoints from the table ``results``. To wait, the function is unwound and the event is acknowledged. A later event
 with the same id, a *wake-up*, resumes the flow.
 

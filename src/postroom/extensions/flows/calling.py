@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_THREADS: Final = 1000
-"""As many as a worker's ``concurrency`` can be. They are started when needed."""
+"""As many as a handler's ``concurrency`` can be. They are started when needed."""
 TIME_LIMIT_MARGIN: Final = 1.0
 """Seconds by which the consumer's time limit for an async step follows the step's own."""
 

@@ -86,7 +86,7 @@ def fail_step(ending: Ending) -> None:
     key = step_key_of(event.id, event.headers)
     child = FlowStore(ending.queue, ending.broker).results.one(event.id)
     if child is None or child.state not in NOT_ENDED:
-        FlowStore(key.queue, ending.broker).fail_item(key, Failure("EventCancelled", "its event was cancelled"))
+        FlowStore(key.queue, ending.broker).fail_item(key, Failure("EventCancelled", "its job was cancelled"))
 
 
 def _is_flow(broker: Broker, queue: str) -> bool:
@@ -94,8 +94,8 @@ def _is_flow(broker: Broker, queue: str) -> bool:
 
 
 def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> bool:
-    """Returns whether the queue's worker is a flow. A process that has not imported the worker asks the broker for an
-    unfinished flow with this id, or a queue for signals. Without an answer within ``timeout`` seconds, it logs a
+    """Returns whether the queue's handler is a flow. A process that has not imported the handler asks the broker for
+    an unfinished flow with this id, or a queue for signals. Without an answer within ``timeout`` seconds, it logs a
     warning and returns False."""
     if queue in current().registry.assignments:
         return signals.has_flow(queue)

@@ -271,7 +271,7 @@ class Execution:
     def why_to_pause(self) -> str:
         """Returns why the next step is to run in a new delivery, or an empty string."""
         if self._attempt.is_stopping():
-            return "the consumer stops, and the flow continues with its next step"
+            return "the worker stops, and the flow continues with its next step"
         if self._attempt.checkpointed and not _PAST_FAILURES.isdisjoint(self.journal.event.headers):
             return "the flow continues with its next step"  # It then has all attempts and crashes for itself.
         return ""

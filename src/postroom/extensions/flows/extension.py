@@ -50,7 +50,7 @@ class Flows(Extension):
             database.inbox(queue, using)
 
     def policy(self, queue: str) -> QueuePolicy | None:
-        """Returns the policy of a flow's queue or of its queue of parallel steps. Both workers turn a step's last
+        """Returns the policy of a flow's queue or of its queue of parallel steps. Both handlers turn a step's last
         crash into StepFailed, and that of parallel steps converts the arguments itself."""
         return QueuePolicy(handles_last_crash=True, decodes_on_loop=not has_flow(queue))
 

@@ -210,9 +210,9 @@ def _unchecked(function: Callable[..., Any]) -> ValueType:
     return annotated if isinstance(annotated, RecordedClasses) else UncheckedType(annotated)
 
 
-def result_type_of_handler(worker: Any) -> ValueType:
-    """Returns the type that decodes the results of another queue's worker, without enforcing its annotation."""
-    return _unchecked(getattr(worker, "function", None) or getattr(worker, "consume", worker))
+def result_type_of_handler(handler: Any) -> ValueType:
+    """Returns the type that decodes the results of another queue's handler, without enforcing its annotation."""
+    return _unchecked(getattr(handler, "function", None) or getattr(handler, "consume", handler))
 
 
 _signature = lru_cache(1000)(signature)
@@ -285,7 +285,7 @@ def with_secrets(
     try:
         bound = _signature(function).bind(*args, **kwargs)
         types = [_parameter_type(function, name) for name in bound.arguments]
-    except (TypeError, ValueError, DeclarationError):  # The step's worker reports this.
+    except (TypeError, ValueError, DeclarationError):  # The step's handler reports this.
         return args, kwargs
     if all(declared is ANY for declared in types):
         return args, kwargs

@@ -115,7 +115,7 @@ class Journal:
         if stored is None or action is Action.IGNORE:
             raise LeaveFunction(None)
         if action is Action.POSTPONE:
-            raise LeaveFunction(Retry("another event runs this flow", after=STALL_CHECK_INTERVAL))
+            raise LeaveFunction(Retry("another attempt runs this flow", after=STALL_CHECK_INTERVAL))
         if action is Action.ARM:
             self.store.arm(self.id, stored)
             raise LeaveFunction(None)

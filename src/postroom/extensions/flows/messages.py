@@ -60,7 +60,7 @@ class Cancellation(Struct, tag="cancellation", omit_defaults=True):
 
 class Timer(Struct, tag="timer"):
     """Becomes due at the deadline of the wait with this ``lease``. A delayed event has no place in an order, so its
-    worker publishes the ``Timeout``."""
+    handler publishes the ``Timeout``."""
 
     flow: str
     lease: str

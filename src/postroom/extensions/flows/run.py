@@ -109,10 +109,10 @@ class Run(_Operations):
     run again, but returns its checkpoint at once. All other code runs every time. So side effects, and anything that
     can change, such as the time or a query, belong in a step.
 
-    If the flow is cancelled, ``EventCancelled`` is raised once, by the first method whose work is not over.
+    If the flow is cancelled, ``JobCancelled`` is raised once, by the first method whose work is not over.
 
     Attributes:
-        id (str): The id of the flow's event, which ``notify_flow`` takes.
+        id (str): The id that ``enqueue`` has returned, which ``notify_flow`` takes.
     """
 
     @overload
@@ -125,7 +125,7 @@ class Run(_Operations):
         """Calls the function, and checkpoints and returns its result, which must be JSON of the annotated type.
 
         A job with options runs in its own queue, with those options, and so does another flow. This flow is suspended
-        meanwhile. Given a ``Queue`` and a payload, it publishes an event there, and returns the worker's result.
+        meanwhile. Given a ``Queue`` and a payload, it publishes the payload there, and returns the handler's result.
 
         Args:
             function: A function, a job, a flow or a ``Queue``.
@@ -142,8 +142,9 @@ class Run(_Operations):
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls a function like ``step``, in a transaction of the application's database that also stores its result.
 
-        The function's writes to that database, and its publishes, take effect exactly once, even if the process is
-        killed. With SQLAlchemy, the function gets its session from ``postroom.sqlalchemy.current_session()``.
+        The function's writes to that database, and the jobs that it enqueues, take effect exactly once, even if the
+        process is killed. With SQLAlchemy, the function gets its session from
+        ``postroom.sqlalchemy.current_session()``.
         """
         result: T = self._step(function, args, kwargs, once=True)
         return result
@@ -192,7 +193,7 @@ class Run(_Operations):
     def each(
         self, function: Any, items: Iterable[Any], /, *, once: bool = False, return_exceptions: bool = False
     ) -> list[Any]:
-        """Calls the function with each item in parallel, as separate events that any machine may run, and returns the
+        """Calls the function with each item in parallel, as separate jobs that any machine may run, and returns the
         results in the order of the items.
 
         Args:

@@ -1,4 +1,4 @@
-"""Notifications, timeouts and cancellations: how they are sent to a flow, and the worker that stores them."""
+"""Notifications, timeouts and cancellations: how they are sent to a flow, and the handler that stores them."""
 
 import time
 from contextlib import closing
@@ -139,11 +139,11 @@ def _signals_of(queue: QueueLike) -> str:
     """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
     name = find_queue(queue).name
     if find_assignment(name) is None or not has_flow(name):
-        raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
+        raise UnknownQueue(f"queue {name!r} has no flow: declare its function with @flow")
     return signals_queue(name)
 
 
-# In the worker of the queue of signals
+# In the handler of the queue of signals
 
 
 def receive(queue: str, event: Message, signal: Signal) -> None:

@@ -79,7 +79,7 @@ class StepHandler(Struct):
             return self._failed(error)
 
     async def run_async(self, prepare: Callable[[], Prepared], limit: float | None) -> Finished | Failure:
-        """Does what ``run`` does, for an async worker. ``limit`` is a time limit that the executor does not know."""
+        """Does what ``run`` does, for an async handler. ``limit`` is a time limit that the executor does not know."""
         try:
             self._begin()
             function, act = prepare()
@@ -132,8 +132,8 @@ def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished |
 
 async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
     """Does what ``run_call`` does, for an async flow."""
-    worker = _for_call(definition, attempt, call)
-    return await worker.run_async(partial(_prepare, attempt, call), call.timeout or definition.timeout)
+    step = _for_call(definition, attempt, call)
+    return await step.run_async(partial(_prepare, attempt, call), call.timeout or definition.timeout)
 
 
 def _for_call(definition: Definition, attempt: Attempt, call: Call) -> StepHandler:
@@ -194,12 +194,12 @@ def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
         report.caught.append(StepFailure(report.step, value.info, value.traceback))
     elif isinstance(value, Finished):
         store.store_item(key, StepState.DONE, value.shape, value.body)
-    else:  # The worker of another queue returns plain JSON.
+    else:  # The handler of another queue returns plain JSON.
         stored = msgspec.structs.replace(ANY.store(value, max_bytes), shape="")
         store.store_item(key, StepState.DONE, *lost_result.checkpoint_of(stored))
 
 
-# The usual cases of an async worker, which are much faster without a thread. Where these return False, the caller
+# The usual cases of an async handler, which are much faster without a thread. Where these return False, the caller
 # falls back to the blocking functions, which handle every case.
 
 

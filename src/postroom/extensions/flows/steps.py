@@ -1,7 +1,7 @@
 """Steps that are separate events: those of ``Run.each`` and ``Run.all``, jobs with options, child flows, and steps
 in the application's queues. This module describes and publishes them, and ``step_handler`` runs them.
 
-Such an event names its step in a header, and its worker's result is stored as an item of the step's checkpoint. The
+Such an event names its step in a header, and its handler's result is stored as an item of the step's checkpoint. The
 process that stores the last item wakes the flow.
 """
 

@@ -43,10 +43,10 @@ TOMBSTONE_RETENTION: Final = 7 * 86400.0
 
 
 class FlowStore:
-    """The flows of one queue. Without ``broker``, it is for a worker, whose calls are retried while the broker is
+    """The flows of one queue. Without ``broker``, it is for a handler, whose calls are retried while the broker is
     unavailable. Otherwise they raise BrokerError.
 
-    A worker passes the ``epoch`` of the event whose work it stores. Its calls raise Retry if the database may have
+    A handler passes the ``epoch`` of the event whose work it stores. Its calls raise Retry if the database may have
     lost writes since that event was delivered."""
 
     def __init__(self, queue: str, broker: Broker | None = None, epoch: str = "") -> None:
@@ -56,10 +56,10 @@ class FlowStore:
         self._epoch = epoch
         self._table = table = fenced(results_of(self.broker, queue).table, epoch)
         self.results = FlowRows(retrying(table) if broker is None else table, queue)
-        self._in_worker = broker is None
+        self._in_handler = broker is None
 
     def call(self, act: Callable[[], T]) -> T:
-        """Calls a function that uses the broker. In a worker, it is retried while the broker is unavailable."""
+        """Calls a function that uses the broker. In a handler, it is retried while the broker is unavailable."""
         is_retry = False
 
         def in_epoch() -> T:
@@ -69,7 +69,7 @@ class FlowStore:
             is_retry = True
             return act()
 
-        return retry_while_unavailable(in_epoch) if self._in_worker else act()
+        return retry_while_unavailable(in_epoch) if self._in_handler else act()
 
     def load(self, flow: str) -> Stored | None:
         row = self.results.one(flow)

@@ -1,7 +1,7 @@
-"""The inbox records an event's id in the same transaction as the changes of its worker.
+"""The inbox records an event's id in the same transaction as the changes of its handler.
 
 The ids are inserted first, so that a concurrent duplicate waits. A further row marks this run as unfinished; the last
-statement deletes it. So the mark is committed only if the worker ends the transaction itself, by DDL on MariaDB or
+statement deletes it. So the mark is committed only if the handler ends the transaction itself, by DDL on MariaDB or
 ``executescript`` on SQLite. As long as the mark exists, the ids of the run do not count as consumed: if the run fails
 or is killed, its events run again.
 """
@@ -33,7 +33,7 @@ _LOCK_TIMEOUTS: Final = ("55P03", 1205, 5)  # the wait for another transaction t
 _DUPLICATE_KEY: Final = "23505"
 _ABORTED: Final = "25P02"  # PostgreSQL refuses every statement after an error
 
-_LONG: Final = 1.0  # seconds that a worker may lock SQLite before we warn
+_LONG: Final = 1.0  # seconds that a handler may lock SQLite before we warn
 _WARNING_INTERVAL: Final = 60.0  # between two such warnings
 
 # The database's clock, because a wrong clock on one machine would make all machines forget their events.
@@ -87,11 +87,11 @@ class SQLInbox(ABC):
 
     @abstractmethod
     def _prepare_commit(self) -> None:
-        """Writes what the worker has left pending. Raises if the transaction can only be rolled back."""
+        """Writes what the handler has left pending. Raises if the transaction can only be rolled back."""
 
     @abstractmethod
     def _rolled_back(self) -> Exception:
-        """Returns the error for a worker that has returned although its transaction cannot be committed."""
+        """Returns the error for a handler that has returned although its transaction cannot be committed."""
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
         """Calls ``do`` with the indexes of the new ids, in a transaction that records them, and returns its result. A
@@ -178,9 +178,9 @@ class SQLInbox(ABC):
         ]
         if taken:
             log.warning(
-                "%s: the worker is once=True, but it committed its transaction itself and then failed or was killed. "
-                "%d of its events run again, and what that run committed may be written twice. Take DDL, "
-                "executescript() and COMMIT out of the worker",
+                "%s: the job is once=True, but it committed its transaction itself and then failed or was killed. "
+                "%d of its calls run again, and what that run committed may be written twice. Take DDL, "
+                "executescript() and COMMIT out of the job",
                 self._named,
                 len(taken),
             )
@@ -202,9 +202,9 @@ class SQLInbox(ABC):
             return
         self._warned = now
         log.warning(
-            "%s: the worker is once=True and kept SQLite %s locked for %.1f s. Nobody else can write "
-            'meanwhile, and web requests fail with "database is locked". Do the slow part in a worker without '
-            "once=True, and let it publish an event for a once=True worker that only writes",
+            "%s: the job is once=True and kept SQLite %s locked for %.1f s. Nobody else can write "
+            'meanwhile, and web requests fail with "database is locked". Do the slow part in a job without '
+            "once=True, and let it enqueue a once=True job that only writes",
             self._named,
             self._database,
             seconds,

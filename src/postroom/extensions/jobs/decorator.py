@@ -1,4 +1,4 @@
-"""The decorator ``@job``, which declares a queue for the arguments of a function, and the function as its worker."""
+"""The decorator ``@job``, which declares a queue for the arguments of a function, and the function as its handler."""
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
@@ -181,13 +181,13 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     payload = Any if takes_ticks else payload_type(f"job {function.__qualname__}", function, signature)
     declared = DeclaredFunction(function)
     arguments = Arguments(name, signature)
-    worker = _worker(declared, arguments, is_once=bool(options.get("once")))
+    handler = _handler(declared, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
     own_options = {option: value for option, value in options.items() if option != "queue"}
     if shared is None:
-        assignment = _assignment_on_own_queue(name, payload, worker, own_options)
+        assignment = _assignment_on_own_queue(name, payload, handler, own_options)
     else:
-        assignment = assignment_on_shared(shared, name, payload, worker, own_options)
+        assignment = assignment_on_shared(shared, name, payload, handler, own_options)
     definition = JobDefinition(declared, arguments, assignment.route, bool(options), is_periodic)
     assignment = structs.replace(assignment, calls=definition)
     if shared is None:
@@ -197,10 +197,10 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     return definition
 
 
-def _assignment_on_own_queue(name: str, payload: Any, worker: Any, options: dict[str, Any]) -> Assignment:
+def _assignment_on_own_queue(name: str, payload: Any, handler: Any, options: dict[str, Any]) -> Assignment:
     of_queue = {option: value for option, value in options.items() if option in QueueOptions.__optional_keys__}
-    of_worker = {option: value for option, value in options.items() if option not in of_queue}
-    return AssignQueue(Queue(name, payload, **of_queue), **of_worker).assignment_for(worker)
+    of_handler = {option: value for option, value in options.items() if option not in of_queue}
+    return AssignQueue(Queue(name, payload, **of_queue), **of_handler).assignment_for(handler)
 
 
 def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspect.Signature:
@@ -225,8 +225,8 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
     return signature
 
 
-def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
-    """Returns the worker of a job's queue. Flows are imported only when one calls the job."""
+def _handler(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
+    """Returns the handler of a job's queue. Flows are imported only when one calls the job."""
     # A coroutine would run outside the transaction of ``once``, so the executor has to refuse it.
     call = declared.call_directly if is_once else declared.call
 
@@ -248,10 +248,10 @@ def _worker(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> 
         args, keywords = arguments.as_called(payload, headers)
         return await declared.call_async(args, keywords)
 
-    worker = consume_async if inspect.iscoroutinefunction(declared.function) else consume
-    name_after(worker, declared.function)
-    vars(worker).update(is_job=True, function=declared.function)
-    return worker
+    handler = consume_async if inspect.iscoroutinefunction(declared.function) else consume
+    name_after(handler, declared.function)
+    vars(handler).update(is_job=True, function=declared.function)
+    return handler
 
 
 def _headers() -> Headers:

@@ -124,7 +124,7 @@ class Observer:
     def output(self, job_id: str, after: str | None = None) -> "Output":
         """Returns what the job passes to ``write_output``, as ``Chunk`` objects for ``for`` or ``async for``. The
         loop waits for new chunks, and ends when the job has succeeded. In a test with ``postroom.testing``, it
-        runs the workers instead of waiting.
+        runs the jobs instead of waiting.
 
         Args:
             job_id: The id that ``enqueue`` has returned.
@@ -143,7 +143,7 @@ class Observer:
     @accepts_event_id
     def result(self, job_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
         """Waits until the job has ended, also through its retries. Returns what the function has returned, as the
-        type of its return annotation. In a test with ``postroom.testing``, it runs the workers instead of waiting.
+        type of its return annotation. In a test with ``postroom.testing``, it runs the jobs instead of waiting.
 
         It polls one row at growing intervals, from 20 ms to 1 s.
 
@@ -155,7 +155,7 @@ class Observer:
             JobFailed: The job is a dead letter, or was cancelled, dropped or has expired.
             ResultTimeout: The timeout is over. The job may still run.
             BrokerError: The broker is unavailable at the timeout.
-            PostroomError: The job has no ``keep_results``, the caller's own transaction holds the event, or a worker
+            PostroomError: The job has no ``keep_results``, the caller's own transaction holds the job, or a job
                 would wait for its own queue. Also raised if the result was too large to keep, or does not fit the
                 annotation.
         """

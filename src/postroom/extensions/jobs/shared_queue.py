@@ -1,9 +1,9 @@
 """Lets several jobs share one queue, and with it its rate, its limit and its concurrency.
 
-The queue has one ``Assignment``, whose worker calls the job that the event's name selects. Each job has an assignment
-of its own inside that, from which the executor takes the type of the arguments and the rules for retries.
+The queue has one ``Assignment``, whose handler calls the job that the event's name selects. Each job has an
+assignment of its own inside that, from which the executor takes the type of the arguments and the rules for retries.
 
-An event's id ends in its job's name, so two jobs may use the same ``event_id``. A job's ``status``, ``result`` and
+An event's id ends in its job's name, so two jobs may use the same ``job_id``. A job's ``status``, ``result`` and
 ``cancel`` take either form, and calls that name only the queue need the whole id. The event of a job that a consumer
 does not know waits for newer code, and uses none of the queue's ``rate``.
 """
@@ -31,24 +31,24 @@ _OF_THE_JOB: Final = (
 )
 """The options of ``Queue`` that each job may set for itself."""
 _PER_EVENT: Final = ("timeout", "once", "keep_results")
-"""The options of a worker in which the jobs of a queue may differ. The others describe the executors."""
+"""The options of a handler in which the jobs of a queue may differ. The others describe the executors."""
 _DEFAULTS: Final = AssignQueue("").in_seconds()
 
 
 def assignment_on_shared(
-    shared: object, name: str, payload: Any, worker: Any, options: Mapping[str, Any]
+    shared: object, name: str, payload: Any, handler: Any, options: Mapping[str, Any]
 ) -> Assignment:
     """Returns the assignment of a job on a shared queue, without registering it. Raises DeclarationError."""
     queue = _queue(shared, name)
     _check_options(queue, name, options)
     of_route = {option: value for option, value in options.items() if option in _OF_THE_JOB}
-    of_worker = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
+    of_handler = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
     route = Route.of_job(queue, name, payload, of_route)
-    return AssignQueue(queue, **of_worker).assignment_for(worker, route=route)
+    return AssignQueue(queue, **of_handler).assignment_for(handler, route=route)
 
 
 def add_job(job: Assignment) -> None:
-    """Adds a job to the worker of its queue. Raises DeclarationError."""
+    """Adds a job to the handler of its queue. Raises DeclarationError."""
     queue = job.queue
     assignments = current().registry.assignments
     others = _other_jobs(assignments.get(queue.name), job)
@@ -102,8 +102,8 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
     queue, name = job.queue.name, job.route.job
     if not known.jobs:
         raise DeclarationError(
-            f"queue {queue!r} has a worker already, {known.where} at {known.place}, so job {name!r} cannot share it: "
-            "declare a Queue, and give it as queue= to each job"
+            f"queue {queue!r} has a handler already, {known.where} at {known.place}, so job {name!r} cannot share "
+            "it: declare a Queue, and give it as queue= to each job"
         )
     if (same := known.jobs.get(name)) is not None and same.place.conflicts_with(job.place):
         raise DeclarationError(
@@ -132,11 +132,11 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
         keep_results=max((its.keep_results for its in each if its.keep_results is not None), default=None),
     )
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
-    worker = _dispatcher(partial(_select, jobs, options.timeout), first)
+    handler = _dispatcher(partial(_select, jobs, options.timeout), first)
     return structs.replace(
         first,
         route=queue,
-        target=worker,
+        target=handler,
         options=options,
         retry_rules={},
         extensions=extensions,
@@ -171,14 +171,14 @@ def _dispatcher(select: Callable[[], Callable[[Any], Any]], first: Assignment) -
     async def call_async(payload: Any) -> Any:
         return await select()(payload)
 
-    worker = call_async if first.kind.is_async else call
-    name_after(worker, first.target)
-    return worker
+    handler = call_async if first.kind.is_async else call
+    name_after(handler, first.target)
+    return handler
 
 
 def _select(jobs: dict[str, Assignment], longest: float | None) -> Any:
-    """Returns the worker of the running event's job. Starts that job's time limit if it differs from ``longest``, the
-    limit of the shared queue, and the event has none of its own."""
+    """Returns the handler of the running event's job. Starts that job's time limit if it differs from ``longest``,
+    the limit of the shared queue, and the event has none of its own."""
     attempt = current_attempt()
     headers = attempt.messages[0].headers
     job = jobs[h.name_of(headers)]

@@ -79,7 +79,7 @@ def select(statement: str, *values: object) -> list[tuple[Any, ...]]:
 
 
 def change(statement: str, *values: object, idempotent: bool = True) -> int:
-    """Runs a statement, and returns the number of changed rows. A worker retries an ``idempotent`` statement while
+    """Runs a statement, and returns the number of changed rows. A handler retries an ``idempotent`` statement while
     the table is unavailable."""
     return int(_run(statement, values, idempotent, True))
 
@@ -112,7 +112,7 @@ def shortened(key: str | bytes) -> str:
 
 
 def _run(statement: str, values: tuple[object, ...], idempotent: bool, changes: bool) -> Any:
-    """Runs a statement, and returns the number of changed rows if it ``changes`` some, or else the rows. A worker
+    """Runs a statement, and returns the number of changed rows if it ``changes`` some, or else the rows. A handler
     retries an ``idempotent`` one while the table is unavailable, so that its finished work is not lost."""
     table = broker().results
     run = partial(_in_application if table is None else table, statement, values, changes)

@@ -48,13 +48,13 @@ _REASONS: Final = {Cause.DROPPED: "it was dropped: {}", Cause.INTERRUPTED: "it w
 
 
 def retention(queue: str, job: str) -> float:
-    """Returns the ``keep_results`` of the queue's worker, or of this job if jobs share the queue. 0 without any."""
+    """Returns the ``keep_results`` of the queue's handler, or of this job if jobs share the queue. 0 without any."""
     assignment = find_assignment(queue)
     return 0.0 if assignment is None else assignment.jobs.get(job, assignment).options.keep_results or 0.0
 
 
 def kept_for(queue: str) -> bool:
-    """Returns whether the queue's worker is a flow or has ``keep_results``. False if the worker is unknown here."""
+    """Returns whether the queue's handler is a flow or has ``keep_results``. False if the handler is unknown here."""
     assignment = find_assignment(queue)
     if assignment is None:
         return False
@@ -71,10 +71,10 @@ def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome |
 
 
 class KeptResults(Extension):
-    """The extension for workers declared with ``keep_results``."""
+    """The extension for handlers declared with ``keep_results``."""
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Returns a handler that also stores the worker's result if the event's job or queue has ``keep_results``.
+        """Wraps the handler so that its result is stored if the event's job or queue has ``keep_results``.
         Raises PostroomError if there is no table for it."""
         check_table(queue)
         assignment = assignments()[queue]
@@ -101,7 +101,7 @@ class KeptResults(Extension):
             store = partial(_keep, keeping, attempt, returned)
             database = current().database
             if database is not None and broker().results is None and keeping.options.once:
-                await database.bridge(queue).run(store)  # in the worker's transaction, which a thread cannot use
+                await database.bridge(queue).run(store)  # in the handler's transaction, which a thread cannot use
             else:
                 await asyncio.to_thread(store)
             return returned
@@ -134,7 +134,7 @@ def note_skipped(queue: str, message: Message, seconds: float) -> None:
     was buried because its executor died right after the commit."""
     stored = stored_outcome(broker(), queue, message.id)
     if stored is not None and stored.outcome is Outcome.FAILED:
-        reason = "it was skipped after a requeue, because it had been consumed or cancelled before"
+        reason = "it was skipped after a requeue, because it had run or been cancelled before"
         _store_discarded(Ending(broker(), queue, message, Cause.REPLACED, reason), seconds, stored.row.at)
 
 

@@ -1,4 +1,4 @@
-"""Retries a worker's calls while the broker is unavailable, so that finished work is not lost."""
+"""Retries a handler's calls while the broker is unavailable, so that finished work is not lost."""
 
 import time
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from .results import fenced, results
 T = TypeVar("T")
 
 RETRY_TIMEOUT: Final = 60.0
-"""Seconds after which the worker gives up, and its event goes back to the queue."""
+"""Seconds after which the handler gives up, and its event goes back to the queue."""
 REQUEUE_DELAY: Final = 10.0
 
 
@@ -39,8 +39,8 @@ def retry_while_unavailable(act: Callable[[], T]) -> T:
 
 
 def retrying_outcomes(queue: str, epoch: str) -> OutcomeRows:
-    """Returns the queue's ``OutcomeRows`` for use in a worker: its statements are fenced by the epoch of the worker's
-    event, and retried by ``retry_while_unavailable``."""
+    """Returns the queue's ``OutcomeRows`` for use in a handler: its statements are fenced by the epoch of the
+    handler's event, and retried by ``retry_while_unavailable``."""
     return OutcomeRows(retrying(fenced(results(queue).table, epoch)), queue)
 
 

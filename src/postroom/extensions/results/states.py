@@ -1,6 +1,6 @@
 """The states in the table ``results``. The integers are stored, so they never change.
 
-A step's row has a ``StepState``. An event's own row has a ``FlowState`` if its worker is a flow, and otherwise a
+A step's row has a ``StepState``. An event's own row has a ``FlowState`` if its handler is a flow, and otherwise a
 ``ResultState``. Each member's docstring says what the row's ``body`` contains.
 """
 
@@ -68,7 +68,7 @@ class StepState(IntEnum):
 
 
 class ResultState(IntEnum):
-    """The outcome of an event whose worker has ``keep_results``. An event that runs again overwrites it, and so does
+    """The outcome of an event whose handler has ``keep_results``. An event that runs again overwrites it, and so does
     a later event with the same id::
 
     no row ─┬─► DONE
@@ -76,7 +76,7 @@ class ResultState(IntEnum):
     """
 
     DONE = 2
-    """``body`` is what the worker returned. If that cannot be kept, ``source`` says why: see ``NOT_KEPT``."""
+    """``body`` is what the handler returned. If that cannot be kept, ``source`` says why: see ``NOT_KEPT``."""
     BURIED = 3
     """``body`` is the reason of the dead letter. With a ``source``, it is why the event was cancelled or dropped."""
     OPEN = 4

@@ -1,4 +1,4 @@
-"""The worker of the queue of schedules. It enqueues their jobs, and stores the changes that their publishers could
+"""The handler of the queue of schedules. It enqueues their jobs, and stores the changes that their publishers could
 not.
 
 The queue is ordered by the schedules' names. A *sweep* has a key of its own, so only one runs at a time. It enqueues

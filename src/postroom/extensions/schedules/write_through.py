@@ -41,6 +41,6 @@ def _changes(messages: Sequence[Message]) -> Iterator[tuple[Message, ScheduleEve
         try:
             event = decode_event(message.body)
         except msgspec.DecodeError:
-            continue  # The worker reports it. It must not block an outbox.
+            continue  # The handler reports it. It must not block an outbox.
         if event.action != "sweep":
             yield message, event

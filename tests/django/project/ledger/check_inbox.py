@@ -118,7 +118,7 @@ def test_an_event_runs_again_when_its_worker_commits_and_then_fails(
     publish(queue, 2, "B")
     assert postroom.drain(raises=False).done == 2
     assert runs().count(f"{do} 1") == 2
-    assert f"{queue}: the worker is once=True, but it committed its transaction itself" in caplog.text
+    assert f"{queue}: the job is once=True, but it committed its transaction itself" in caplog.text
     before = entries()
     assert set(before) == {1, 2}
     publish(queue, 1, "A", do)
