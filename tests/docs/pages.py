@@ -9,9 +9,12 @@ from msgspec import Struct
 
 ROOT = Path(__file__).resolve().parents[2]
 
-_FENCE = re.compile(r"^(<!-- (?:not run|Django)[^\n]*-->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_FENCE = re.compile(
+    r"^(<!-- (?:not run|Django|after Ctrl-C)[^\n]*-->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL
+)
 _LINK = re.compile(r"(?<!`)\[[^\]]*\]\(([^)\s]+)\)|<img[^>]* src=\"([^\"]+)\"")
 _IN_DJANGO = "<!-- begins in the project of django.md -->"
+_AFTER_INTERRUPT = "<!-- after Ctrl-C -->\n"
 _HEADING = re.compile(r"^#{1,6} (.+)$", re.MULTILINE)
 
 
@@ -44,10 +47,16 @@ def name(page: Path) -> str:
 
 def blocks(page: Path) -> Iterator[Block]:
     """The fenced blocks, in order. ``<!-- not run: why -->`` on the line before one keeps the tests from it, and so
-    does ``<!-- Django >= 6.1 -->`` or ``<!-- Django < 6.1 -->`` on other versions of Django."""
+    does ``<!-- Django >= 6.1 -->`` or ``<!-- Django < 6.1 -->`` on other versions of Django.
+    ``<!-- after Ctrl-C -->`` interrupts the running worker first."""
     text = page.read_text("utf-8")
     for found in _FENCE.finditer(text):
-        yield Block(found[2], found[3], text.count("\n", 0, found.start(2)) + 1, _runs(found[1] or ""))
+        comment = found[1] or ""
+        line = text.count("\n", 0, found.start(2)) + 1
+        if comment == _AFTER_INTERRUPT:
+            yield Block(found[2], f"^C\n{found[3]}", line, True)
+        else:
+            yield Block(found[2], found[3], line, _runs(comment))
 
 
 def steps(page: Path) -> list[Block]:

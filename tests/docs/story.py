@@ -2,9 +2,10 @@
 
 - ``python`` whose first line is ``# path.py``: a file, written into the page's folder; ``# path.py, at its end``
   adds to one that is there. Any other ``python`` is a snippet: all snippets of a page are run together at its end.
-  ``html`` that begins with ``<!-- path.html -->`` is a file too.
+  ``html`` that begins with ``<!-- path.html -->`` is a file too. ``# path, in place of its line`` replaces the
+  line of that file which assigns the same name as the block's last line.
 - ``console``: after ``$`` a command; what follows is what it prints, ``…`` standing for anything. ``export`` and
-  ``cd`` last. Consumers (except with ``--until-empty``) and ``relay`` go on in the background, in terminals of their
+  ``cd`` last. Workers (except with ``--until-empty``) and ``relay`` go on in the background, in terminals of their
   own. A block that does not begin with ``$`` is what the one that was started last prints next; ``^C``
   interrupts it.
 """
@@ -12,6 +13,7 @@
 import os
 import pty
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -25,15 +27,17 @@ from .pages import Block
 
 _GOES_ON = re.compile(r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)")
 _FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?\n")
+_REPLACEMENT = re.compile(r"# ([\w./-]+), in place of its line\n")
 _VARYING = re.compile(
     r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)"
-    r"|(?<=this worker has )\d+ cores?, [\d,]+",
+    r"|(?<=next in )[\d.]+(?= s)|(?<=this worker has )\d+ cores?, [\d,]+",
     re.MULTILINE,
 )
 _LOOKS = (
     "cat ",
     "postroom search ada",
     "postroom doctor",
+    "postroom job",
     "postroom event",
     "postroom job",
     "postroom queues",
@@ -55,7 +59,6 @@ class Story:
             **inherited,
             "PATH": f"{here}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": os.pathsep.join([".", *filter(None, [os.environ.get("PYTHONPATH")])]),
-            "PYTHONDONTWRITEBYTECODE": "1",
             **environment,
         }
         self._snippets: list[str] = []
@@ -77,7 +80,9 @@ class Story:
     def _do(self, block: Block) -> None:
         if not block.run:
             return
-        if block.language == "python":
+        if replacement := _REPLACEMENT.match(block.text):
+            self._replace_line(replacement[1], block.text[replacement.end() :])
+        elif block.language == "python":
             named = _FILE.match(block.text)
             if named is None:
                 self._snippets.append(block.text)
@@ -93,6 +98,15 @@ class Story:
         file.parent.mkdir(parents=True, exist_ok=True)
         with file.open("a" if at_end else "w", encoding="utf-8") as written:
             written.write(text)
+        # Python would keep the old bytecode if the file has the same size and was written within the same second.
+        shutil.rmtree(file.parent / "__pycache__", ignore_errors=True)
+
+    def _replace_line(self, path: str, lines: str) -> None:
+        assigned = lines.splitlines()[-1].partition(" = ")[0]
+        before = (self._folder / path).read_text("utf-8")
+        after, count = re.subn(rf"(?m)^{re.escape(assigned)} = .*\n", lambda _: lines, before)
+        assert count == 1, f"{path} assigns {assigned} {count} times"
+        self._write(path, after, at_end=False)
 
     def _console(self, text: str) -> None:
         before, *steps = re.split(r"^\$ ", text, flags=re.MULTILINE)
@@ -113,6 +127,8 @@ class Story:
                 self._command(command, expected)
 
     def _command(self, command: str, expected: str) -> None:
+        if command == "python manage.py test":
+            command += " --verbosity 0"  # Pages show the result, without the lines about the test database.
         deadline = time.monotonic() + PATIENCE
         while True:
             done = subprocess.run(

@@ -37,7 +37,7 @@ def expected() -> dict[str, list[float]]:
         "nesting": of("base.wire.codec", "SAFE_DEPTH"),
         "headers": of("base.wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"),
         "an id": [128, 255],  # see test_limits_without_a_constant
-        "an event's name": of("base.wire.headers", "MAX_NAME_LENGTH"),
+        "a job's name": of("base.wire.headers", "MAX_NAME_LENGTH"),
         "a key": of("base.wire.message", "MAX_KEY_BYTES"),
         "waiting for another": of("brokers.rabbitmq.readers", "TIMEOUT"),
         "the silence of": of("core.consumer.orphans", "LOST_AFTER"),
