@@ -36,7 +36,7 @@ markdown_extensions:
 
 plugins:
   - search:
-      # A result must have every word of the query. Treating filler words as separators lets whole questions match.
+      # Filler words count as separators, so that whole questions match. tools/search.py adjusts the rest.
       separator: '[\s\-_,:!?=\[\]()\\"`/]+|\.(?!\d)|\b(?:[Aa]|[Aa]n|[Tt]he|[Ii]|[Mm]y|[Mm]e|[Oo]ur|[Ww]e|[Yy]ou|[Yy]our|[Hh]ow|[Ww]hat|[Ww]here|[Ww]hen|[Ww]hy|[Ww]hich|[Dd]o|[Dd]oes|[Cc]an|[Ss]hould|[Ii]s|[Aa]re|[Bb]e|[Bb]eing|[Ii]t|[Ii]ts|[Tt]his|[Tt]hat|[Tt]hem|[Tt]o|[Oo]f|[Oo]n|[Ii]n|[Aa]t|[Ff]or|[Ff]rom|[Ww]ith|[Aa]nd|[Oo]r|[Oo]nly|[Tt]oo|[Ii]f|[Gg]et|[Gg]ets|[Hh]appens?|[Aa]void|[Mm]ake|[Ww]ant|[Nn]eed|[Ww]ay|[Tt]here|[Ww]ill|[Hh]ave|[Hh]as|[Ss]ee|[Kk]now|[Uu]se|[Ss]ome|[Aa]ny|[Aa]bout)\b'
   - mkdocstrings:
       handlers:
@@ -158,6 +158,8 @@ nav:
       - Upgrading: upgrading.md
       - Public API and stability: reference/public-interface.md
       - Security policy: security-policy.md
+  # The search leaves out this section.
+  - For contributors:
       - Contributing: contributing.md
       - Soaks: soaks.md
       - Benchmarks: benchmarks.md

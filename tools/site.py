@@ -15,6 +15,7 @@ from pathlib import Path
 import griffe
 import yaml
 
+from . import search
 from .api import PublicNames
 
 TOOLS = Path(__file__).resolve().parent
@@ -129,14 +130,16 @@ def _describe(item: griffe.Object, members: bool | list[str]) -> Iterator[str]:
         yield from _describe(item[name], True)
 
 
-def main() -> None:
-    staged, site = ROOT / CONFIG["docs_dir"], ROOT / CONFIG["site_dir"]
+def build(project: Path) -> Path:
+    """Builds the site in the folder that has ``mkdocs.yml``, and returns the site's folder."""
+    staged = project / CONFIG["docs_dir"]
+    site: Path = project / CONFIG["site_dir"]
     for folder in (staged, site):
         shutil.rmtree(folder, ignore_errors=True)
     stage(staged)
     built = subprocess.run(
         [sys.executable, "-m", "zensical", "build", "--clean", "--strict"],
-        cwd=ROOT,
+        cwd=project,
         # mkdocstrings formats signatures with the ruff of this environment.
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
         stdout=subprocess.PIPE,
@@ -146,7 +149,13 @@ def main() -> None:
     # --strict does not count the warnings about docstrings.
     if built.returncode or re.search(r"warning|griffe|mkdocstrings", built.stdout, re.IGNORECASE):
         sys.exit(re.sub(r"\x1b\[[\d;]*m", "", built.stdout))
+    search.adjust(site, excluded=dict(navigation())["For contributors"].values())
     write_for_assistants(staged, site)
+    return site
+
+
+def main() -> None:
+    build(ROOT)
     print(f"The site is built. To read it: python3 -m http.server -b 127.0.0.1 -d {CONFIG['site_dir']}")
 
 
