@@ -61,11 +61,21 @@ def blocks(page: Path) -> Iterator[Block]:
 
 def steps(page: Path) -> list[Block]:
     """What the tests do for a page: its blocks. If it says so, a Django project is made first."""
-    if _IN_DJANGO not in page.read_text("utf-8"):
-        return list(blocks(page))
-    project = ROOT / "docs" / "how-to" / "django.md"
-    before = project.read_text("utf-8").partition("\n## Write a job\n")[0].count("\n")
-    return [*(block for block in blocks(project) if block.line <= before), *blocks(page)]
+    if begins_in_django(page):
+        return [*django_project_steps(), *blocks(page)]
+    return list(blocks(page))
+
+
+def begins_in_django(page: Path) -> bool:
+    """Returns whether the page's example needs the project of the Django guide."""
+    return _IN_DJANGO in page.read_text("utf-8")
+
+
+def django_project_steps() -> list[Block]:
+    """Returns the blocks of the Django guide that create its project."""
+    guide = ROOT / "docs" / "how-to" / "django.md"
+    before = guide.read_text("utf-8").partition("\n## Write a job\n")[0].count("\n")
+    return [block for block in blocks(guide) if block.line <= before]
 
 
 def _runs(comment: str) -> bool:

@@ -30,15 +30,14 @@ _FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?
 _REPLACEMENT = re.compile(r"# ([\w./-]+), in place of its line\n")
 _VARYING = re.compile(
     r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)"
-    r"|(?<=next in )[\d.]+(?= s)|(?<=this worker has )\d+ cores?, [\d,]+",
+    r"|(?<=next in )[\d.]+(?= s)|(?<=passed in )[\d.]+s.*"
+    r"|(?<=this worker has )\d+ cores?, [\d,]+",
     re.MULTILINE,
 )
 _LOOKS = (
     "cat ",
     "postroom search ada",
     "postroom doctor",
-    "postroom job",
-    "postroom event",
     "postroom job",
     "postroom queues",
     "postroom schedule --app",
@@ -59,6 +58,7 @@ class Story:
             **inherited,
             "PATH": f"{here}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": os.pathsep.join([".", *filter(None, [os.environ.get("PYTHONPATH")])]),
+            "PYTEST_ADDOPTS": "-p no:cacheprovider -p no:hypothesispytest",
             **environment,
         }
         self._snippets: list[str] = []

@@ -1,6 +1,7 @@
 """What the documentation says to write and to run does what it says."""
 
 import re
+import shutil
 from pathlib import Path
 
 import django
@@ -10,7 +11,7 @@ from msgspec import structs
 from testbed.postgres import OWNER, Postgres
 from testbed.rabbit import RabbitNode
 
-from .pages import ROOT, Block, blocks, name, pages, steps
+from .pages import ROOT, Block, begins_in_django, blocks, django_project_steps, name, pages, steps
 from .story import Story
 
 HOW_TO = ROOT / "docs" / "how-to"
@@ -22,6 +23,22 @@ IN_A_BROWSER = (HOW_TO / "live-pages.md", HOW_TO / "push.md")  # test_live_page 
 ON_RABBITMQ = (FOREIGN, RABBITMQ)
 ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, *ON_POSTGRESQL, TASKS)
 RUNNABLE = [page for page in pages() if page not in ELSEWHERE and any(block.run for block in blocks(page))]
+# Sentry's SDK imports every framework that is installed, in every process. The page's project has none of these.
+NOT_INSTALLED = {
+    HOW_TO / "errors.md": (
+        "aiohttp",
+        "asyncpg",
+        "celery",
+        "fastapi",
+        "flask",
+        "httpx",
+        "httpx2",
+        "huey",
+        "pydantic_ai",
+        "sqlalchemy",
+        "starlette",
+    ),
+}
 TIER = {ROOT / "README.md": (), ROOT / "docs" / "tutorial.md": pytest.mark.medium}
 
 
@@ -31,11 +48,23 @@ def checks(page: Path) -> list[Block]:
     return list(blocks(path)) if page.parent == HOW_TO and path.exists() else []
 
 
+@pytest.fixture(scope="module")
+def django_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The new project of the Django guide, which many pages begin with."""
+    folder = tmp_path_factory.mktemp("project")
+    Story(folder).tell(django_project_steps())
+    return folder
+
+
 @pytest.mark.parametrize(
     "page", [pytest.param(page, marks=TIER.get(page, pytest.mark.slow)) for page in RUNNABLE], ids=name
 )
-def test_what_the_page_shows_works(page: Path, tmp_path: Path) -> None:
-    Story(tmp_path).tell([*steps(page), *checks(page)])
+def test_what_the_page_shows_works(page: Path, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    if begins_in_django(page):
+        shutil.copytree(request.getfixturevalue("django_project"), tmp_path, dirs_exist_ok=True)
+    for module in NOT_INSTALLED.get(page, ()):
+        (tmp_path / f"{module}.py").write_text(f"raise ModuleNotFoundError(name={module!r})\n")
+    Story(tmp_path).tell([*blocks(page), *checks(page)])
 
 
 @pytest.mark.medium
@@ -81,6 +110,12 @@ def test_queues_in_postgresql(page: Path, tmp_path: Path, postgres_server: Postg
         Story(tmp_path, **server).tell([*blocks(page), *checks(page)])
     finally:
         postgres_server.drop("shop")
+
+
+def test_readers_see_no_flag_that_only_tests_need() -> None:
+    for page in pages():
+        assert not re.search(r"--verbosity 0|no:cacheprovider|sed -i\.orig", page.read_text("utf-8")), name(page)
+        assert "^C\n" not in [block.text for block in blocks(page)], name(page)
 
 
 @pytest.mark.parametrize("page", pages(), ids=name)

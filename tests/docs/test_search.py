@@ -32,7 +32,7 @@ def test_keywords_belong_to_pages_that_exist():
 def built_site(tmp_path_factory):
     project = tmp_path_factory.mktemp("site")
     shutil.copy(ROOT / "mkdocs.yml", project)
-    for name in ("src", "tools", "pyproject.toml"):
+    for name in ("docs", "src", "tools", "pyproject.toml"):
         (project / name).symlink_to(ROOT / name)
     return site.build(project)
 
