@@ -21,7 +21,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
 from postroom.base import exception_text
-from postroom.base.policy import blame
+from postroom.base.policy.blame import ExitKind, stored_exit_kind
 from postroom.base.signals import (
     Bury,
     Drop,
@@ -135,23 +135,24 @@ def _is_redelivered(history: Headers) -> bool:
 def _runs_again(task: Task, request: dict[str, Any], history: Headers, time_limit: float | None) -> bool:
     """Returns whether a task runs again after its process has died. Returns False if it had succeeded. If it must
     not be repeated, this stores its failure and raises Bury. ``history`` has the headers of its event."""
-    how = h.text(history, h.LAST_ERROR)
-    overdue = how.endswith(blame.OVERDUE)
-    lost = exceptions.WorkerLostError(f"Worker exited prematurely: {how}.")
+    last_error = h.text(history, h.LAST_ERROR)
+    exit_kind = stored_exit_kind(last_error)
+    overdue = exit_kind is ExitKind.TIME_LIMIT
+    lost = exceptions.WorkerLostError(f"Worker exited prematurely: {last_error}.")
     error = exceptions.TimeLimitExceeded(time_limit) if overdue else lost
     if endings.has_ended(task, request, [states.SUCCESS]):
         return False
     if overdue:
         repeatable = not getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
-    elif how.endswith((blame.WITH_CONSUMER, blame.BY_CONSUMER, blame.REWOUND)):
+    elif exit_kind in (ExitKind.CONSUMER_DIED, ExitKind.STOPPED_BY_CONSUMER, ExitKind.DATABASE_RESET):
         repeatable = True
     else:
         repeatable = _retry_if_lost(task, request, lost)
     crashes = h.number(history, h.CRASHES)
     if task.acks_late and repeatable and crashes < MAX_RUNS:
         return True
-    if how.endswith(blame.REWOUND):  # its tracer has finished, so its callbacks or errbacks are published
-        raise Bury(f"{how}. Requeue it if its writes are missing")
+    if exit_kind is ExitKind.DATABASE_RESET:  # its tracer has finished, so its callbacks or errbacks are published
+        raise Bury(f"{last_error}. Requeue it if its writes are missing")
     if not endings.has_ended(task, request):
         _fail(task, request, error)
     if overdue:

@@ -1,6 +1,6 @@
 """A drain that simulates faults: see ``fault_mode``."""
 
-from postroom.base.policy.blame import blame
+from postroom.base.policy.blame import ExitCause, ExitKind, blame
 from postroom.base.policy.verdict import Bury, after_crash
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.inline import InlineOutcome
@@ -13,7 +13,7 @@ from .fault_mode import Faults
 LATE = (1.0, 600.0)
 AHEAD = 10
 """At most so many later events can overtake an event that is out of order."""
-HOW = "was killed by a fault of the test"
+SIMULATED_CRASH = ExitCause(ExitKind.SIMULATED)
 
 
 class FaultyDrain(Drain):
@@ -82,11 +82,11 @@ class FaultyDrain(Drain):
             self.settlement.wait_again(group, alone=True)
         for event in guilty:
             verdict = after_crash(
-                event.delivery.message, HOW, self.settlement.limits(event), self.settlement.moment()
+                event.delivery.message, SIMULATED_CRASH, self.settlement.limits(event), self.settlement.moment()
             )
             if isinstance(verdict, Bury):
                 # A simulated crash must not bury the event. So act as if the whole host had died, which is not
                 # counted.
                 self.settlement.wait_again([event], alone=True)
             else:
-                self.settlement.crashed(event, HOW)
+                self.settlement.crashed(event, SIMULATED_CRASH)

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from postroom.base.policy.blame import blame, how_it_ended
+from postroom.base.policy.blame import ExitCause, ExitKind, blame, stored_exit_kind
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_a_batch_is_halved_until_one_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "how"),
+    ("status", "text"),
     [
         (0, "exited with status 0"),
         (3, "exited with status 3"),
@@ -61,5 +61,20 @@ def test_a_batch_is_halved_until_one_is_named() -> None:
         (-200, "was killed by signal 200"),
     ],
 )
-def test_how_it_ended(status: int, how: str) -> None:
-    assert how_it_ended(status) == how
+def test_an_exit_status_is_described(status: int, text: str) -> None:
+    assert ExitCause.from_status(status).describe() == f"its executor {text}"
+    assert stored_exit_kind(f"its executor {text}") is ExitKind.PROCESS_ENDED
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored"),
+    [
+        (ExitKind.TIME_LIMIT, "its executor was killed at its hard time limit"),
+        (ExitKind.CONSUMER_DIED, "its executor ended together with its consumer"),
+        (ExitKind.STOPPED_BY_CONSUMER, "its executor was stopped by its consumer"),
+        (ExitKind.DATABASE_RESET, "its executor ran it before the database lost its latest writes"),
+    ],
+)
+def test_an_exit_is_stored_and_read_as_in_earlier_releases(kind: ExitKind, stored: str) -> None:
+    assert ExitCause(kind).describe() == stored
+    assert stored_exit_kind(stored) is kind

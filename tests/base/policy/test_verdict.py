@@ -1,9 +1,11 @@
 """What becomes of an event after its outcome."""
 
+import signal
+
 import pytest
 from msgspec import structs
 
-from postroom.base.policy.blame import OVERDUE
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.verdict import (
     Ack,
     Bury,
@@ -26,6 +28,9 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import of_error
 from postroom.base.wire.steps import StepReport
 
+OVERDUE = ExitCause(ExitKind.TIME_LIMIT)
+EXITED = ExitCause.from_status(3)
+SEGFAULT = ExitCause.from_status(-signal.SIGSEGV)
 LIMITS = Limits(max_attempts=3, backoff=4.0, max_crashes=2)
 NOW = Moment(1000.0, "here", 0.5)
 
@@ -145,7 +150,7 @@ def test_an_event_that_has_begun_has_found_its_code(kind: FailureKind) -> None:
     verdict = after(kind, message(newer_since=990.0))
     assert isinstance(verdict, Reschedule)
     assert h.NEWER_SINCE not in verdict.headers
-    crashed = after_crash(message(newer_since=990.0), "exited with status 3", LIMITS, NOW)
+    crashed = after_crash(message(newer_since=990.0), EXITED, LIMITS, NOW)
     assert isinstance(crashed, Reschedule)
     assert h.NEWER_SINCE not in crashed.headers
 
@@ -170,24 +175,24 @@ def test_a_failure_clears_a_suspicion() -> None:
 
 def test_kills_at_the_time_limit_do_not_count_towards_max_crashes() -> None:
     event, limits = message(), Limits(max_attempts=10, backoff=4.0, max_crashes=2)
-    for how in (OVERDUE, OVERDUE, "exited with status 3", OVERDUE):
-        verdict = after_crash(event, how, limits, NOW)
+    for cause in (OVERDUE, OVERDUE, EXITED, OVERDUE):
+        verdict = after_crash(event, cause, limits, NOW)
         assert isinstance(verdict, Reschedule)
         event = Message(event.id, event.body, verdict.headers, event.published)
-    last = after_crash(event, "exited with status 3", limits, NOW)
+    last = after_crash(event, EXITED, limits, NOW)
     assert isinstance(last, Bury)
     assert last.headers[h.REASON] == "it killed 2 executors; the last exited with status 3"
 
 
 def test_a_crash_is_an_attempt() -> None:
-    first = after_crash(message(attempts=1), "was killed by signal SIGSEGV", LIMITS, NOW)
+    first = after_crash(message(attempts=1), SEGFAULT, LIMITS, NOW)
     assert isinstance(first, Reschedule)
     assert (first.headers[h.CRASHES], first.headers[h.ATTEMPTS]) == (1, 2)
     assert first.headers[h.LAST_ERROR] == "its executor was killed by signal SIGSEGV"
-    second = after_crash(message(crashes=1), "exited with status 3", LIMITS, NOW)
+    second = after_crash(message(crashes=1), EXITED, LIMITS, NOW)
     assert isinstance(second, Bury)
     assert second.headers[h.REASON] == "it killed 2 executors; the last exited with status 3"
-    last = after_crash(message(attempts=2), "exited with status 3", LIMITS, NOW)
+    last = after_crash(message(attempts=2), EXITED, LIMITS, NOW)
     assert isinstance(last, Bury)
     assert last.headers[h.REASON] == "all 3 attempts failed; in the last its executor exited with status 3"
 
@@ -262,7 +267,7 @@ def test_a_request_is_retried_up_to_its_deadline() -> None:
 def test_a_buried_request_is_none_any_more() -> None:
     for verdict in (
         after(FailureKind.BURY, message(**ASKED, correlation_id="7")),
-        after_crash(message(**ASKED, crashes=1), "was killed", LIMITS, NOW),
+        after_crash(message(**ASKED, crashes=1), SEGFAULT, LIMITS, NOW),
     ):
         assert isinstance(verdict, Bury)
         assert not {h.REPLY_TO, h.DEADLINE, h.CORRELATION} & verdict.headers.keys()
@@ -308,7 +313,7 @@ def test_the_headers_say_where_and_how_the_latest_attempt_has_failed() -> None:
             steps=StepReport(step or ""),
         )
         verdict = (
-            after_crash(event, "died", limits, NOW) if step is None else after_failure(event, failed, limits, NOW)
+            after_crash(event, EXITED, limits, NOW) if step is None else after_failure(event, failed, limits, NOW)
         )
         assert isinstance(verdict, Reschedule)
         event.headers = verdict.headers

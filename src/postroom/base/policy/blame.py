@@ -1,15 +1,69 @@
-"""Decides which event killed an executor."""
+"""Says why an executor has ended, and decides which event killed it."""
 
 from collections.abc import Hashable, Mapping, Sequence
+from enum import Enum, auto
 from typing import Final, TypeVar
+
+from msgspec import Struct
 
 E = TypeVar("E", bound=Hashable)
 
-# These complete the sentence "its executor …".
-OVERDUE: Final = "was killed at its hard time limit"
-WITH_CONSUMER: Final = "ended together with its consumer"
-BY_CONSUMER: Final = "was stopped by its consumer"
-REWOUND: Final = "ran it before the database lost its latest writes"
+
+class ExitKind(Enum):
+    """The ways in which an executor can end while it runs an event."""
+
+    PROCESS_ENDED = auto()
+    """Its process exited, or was killed by a signal, for a reason that only its status tells."""
+    TIME_LIMIT = auto()
+    """Its consumer killed it, because an event had passed its hard time limit."""
+    CONSUMER_DIED = auto()
+    """It ended because its consumer died."""
+    STOPPED_BY_CONSUMER = auto()
+    """Its consumer stopped it for a shutdown, or because of another event."""
+    DATABASE_RESET = auto()
+    """The database lost its latest writes, so the outcome of the attempt does not count."""
+    SIMULATED = auto()
+    """A test has simulated its crash."""
+
+
+# These texts are stored in the header LAST_ERROR, where other releases recognise them. They must not change.
+_STORED_TEXTS: Final = {
+    ExitKind.TIME_LIMIT: "was killed at its hard time limit",
+    ExitKind.CONSUMER_DIED: "ended together with its consumer",
+    ExitKind.STOPPED_BY_CONSUMER: "was stopped by its consumer",
+    ExitKind.DATABASE_RESET: "ran it before the database lost its latest writes",
+    ExitKind.SIMULATED: "was killed by a fault of the test",
+}
+
+
+class ExitCause(Struct, frozen=True):
+    """Why an executor has ended. For ``PROCESS_ENDED``, ``status`` is the result of ``waitstatus_to_exitcode``."""
+
+    kind: ExitKind
+    status: int = 0
+
+    @classmethod
+    def from_status(cls, status: int) -> "ExitCause":
+        return cls(ExitKind.PROCESS_ENDED, status)
+
+    def describe(self, subject: str = "its executor") -> str:
+        """Returns a sentence about the ``subject``, such as "its executor exited with status 1"."""
+        if self.kind is not ExitKind.PROCESS_ENDED:
+            return f"{subject} {_STORED_TEXTS[self.kind]}"
+        if self.status >= 0:
+            return f"{subject} exited with status {self.status}"
+        name = signal_name(-self.status)
+        if name == "SIGKILL":
+            return f"{subject} was killed by signal SIGKILL (out of memory?)"
+        return f"{subject} was killed by signal {name}"
+
+
+def stored_exit_kind(last_error: str) -> ExitKind:
+    """Returns the kind of exit that any release has described in the header ``LAST_ERROR`` of a crashed event."""
+    for kind, text in _STORED_TEXTS.items():
+        if last_error.endswith(text):
+            return kind
+    return ExitKind.PROCESS_ENDED
 
 
 def blame(
@@ -24,13 +78,17 @@ def blame(
     An event that ran alone is to blame. If several ran, each runs again alone, and a batch in halves, until a single
     event kills its executor.
     """
-    if on_loop and len(set(on_loop.values())) > 1 and any(event in on_loop for event in overdue):
+    on_loop = on_loop or {}
+    is_loop_shared = len(set(on_loop.values())) > 1
+    if is_loop_shared and any(event in on_loop for event in overdue):
         # A worker that blocks the shared event loop makes the async events of other queues overdue too.
-        guilty, groups = blame([slot for slot in running if slot[0] not in on_loop], overdue)
-        return guilty, groups + [list(slot) for slot in running if slot[0] in on_loop]
+        thread_slots = [slot for slot in running if slot[0] not in on_loop]
+        loop_slots = [list(slot) for slot in running if slot[0] in on_loop]
+        guilty, groups = blame(thread_slots, overdue)
+        return guilty, groups + loop_slots
     if overdue:
-        over = set(overdue)
-        running = [slot for slot in running if over.intersection(slot)]
+        overdue_events = set(overdue)
+        running = [slot for slot in running if overdue_events.intersection(slot)]
     if all(len(slot) == 1 for slot in running) and (len(running) == 1 or overdue):
         return [slot[0] for slot in running], []
     if len(running) == 1:
@@ -38,14 +96,6 @@ def blame(
         middle = len(batch) // 2
         return [], [batch[:middle], batch[middle:]]
     return [], [list(slot) for slot in running]
-
-
-def how_it_ended(status: int) -> str:
-    """Describes how a process ended, as in "exited with status 1". ``status`` is from ``waitstatus_to_exitcode``."""
-    if status >= 0:
-        return f"exited with status {status}"
-    name = signal_name(-status)
-    return f"was killed by signal {name}" + (" (out of memory?)" if name == "SIGKILL" else "")
 
 
 def signal_name(number: int) -> str:

@@ -11,7 +11,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply, of_error
 from postroom.base.wire.steps import StepReport
 
-from .blame import OVERDUE
+from .blame import ExitCause, ExitKind
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
 BURIAL_BACKOFF = (5.0, 600.0)  # the least and the most seconds for which a postponed burial waits
@@ -133,46 +133,61 @@ class FailedAttempt(Struct):
 
 def is_acknowledged(message: Message, failed: FailedAttempt, now: float) -> bool:
     """Returns whether a failed event is neither retried nor buried. A request's error is its reply."""
-    if failed.kind.discards or h.REPLY_TO not in message.headers:
-        return failed.kind.discards
+    if failed.kind.discards:
+        return True
+    if h.REPLY_TO not in message.headers:
+        return False
     if failed.kind is FailureKind.RETRY:
-        return now + failed.after >= (h.moment(message.headers, h.DEADLINE) or math.inf)
+        deadline = h.moment(message.headers, h.DEADLINE) or math.inf
+        return now + failed.after >= deadline
     return failed.kind is not FailureKind.BURY
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
-    kind, error, traceback = failed.kind, failed.error, failed.traceback
+    """Returns the verdict for an event whose attempt has failed. ``FailureKind`` has the rules."""
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
-    headers = message.headers
     if is_acknowledged(message, failed, moment.now):
         return Ack()
-    if kind is FailureKind.RETRY and failed.max_attempts is None:
-        asked = h.rescheduled(headers, retries=h.number(headers, h.RETRIES) + 1)
-        if failed.steps is None and not h.number(headers, h.ATTEMPTS):  # it would hide a real failure
-            asked[h.LAST_ERROR] = error
-        return _again(message, _cleared(asked), failed.after, limits, moment)
-    headers = {name: value for name, value in headers.items() if name != h.FAILED_STEP}
+    if failed.kind is FailureKind.RETRY and failed.max_attempts is None:
+        return _after_uncounted_retry(message, failed, limits, moment)
+    if failed.kind is FailureKind.NEWER:
+        return _until_newer_code(message, failed.error, limits, moment)
+    headers = {name: value for name, value in message.headers.items() if name != h.FAILED_STEP}
     if failed.step:
         headers[h.FAILED_STEP] = failed.step
-    if kind is FailureKind.UNDECODABLE:
-        return buried(headers, f"its payload does not fit the queue: {error}", "", moment)
-    if kind is FailureKind.NEWER:
-        return _until_newer_code(message, error, limits, moment)
+    if failed.kind is FailureKind.UNDECODABLE:
+        return buried(headers, f"its payload does not fit the queue: {failed.error}", "", moment)
     attempts = h.number(headers, h.ATTEMPTS) + 1
-    if kind is FailureKind.BURY:
-        return buried(h.rescheduled(headers, attempts=attempts), f"the worker buried it: {error}", traceback, moment)
-    first = h.moment(headers, h.FIRST_FAILED) or moment.now
-    fresh = h.rescheduled(headers, attempts=attempts, first_failed=first, last_error=error)
-    fresh = _cleared(fresh)
-    fresh[h.TRACEBACK] = h.without_middle(traceback, MAX_TRACEBACK_LENGTH)
-    if attempts >= (limits.max_attempts if failed.max_attempts is None else failed.max_attempts):
-        reason = f"all {attempts} attempts failed, the last with {error}" if attempts > 1 else f"it failed: {error}"
-        return buried(fresh, reason, traceback, moment)
-    if kind is FailureKind.RETRY:
-        return _again(message, fresh, failed.after, limits, moment)
-    first_pause = limits.backoff if failed.backoff is None else failed.backoff
-    return _again(message, fresh, backoff(attempts, first_pause, moment.chance), limits, moment)
+    if failed.kind is FailureKind.BURY:
+        headers = h.rescheduled(headers, attempts=attempts)
+        return buried(headers, f"the worker buried it: {failed.error}", failed.traceback, moment)
+
+    first_failed = h.moment(headers, h.FIRST_FAILED) or moment.now
+    headers = _cleared(h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failed.error))
+    headers[h.TRACEBACK] = h.without_middle(failed.traceback, MAX_TRACEBACK_LENGTH)
+    max_attempts = limits.max_attempts if failed.max_attempts is None else failed.max_attempts
+    if attempts >= max_attempts:
+        if attempts > 1:
+            reason = f"all {attempts} attempts failed, the last with {failed.error}"
+        else:
+            reason = f"it failed: {failed.error}"
+        return buried(headers, reason, failed.traceback, moment)
+    if failed.kind is FailureKind.RETRY:
+        return _retry(message, headers, failed.after, limits, moment)
+    first_delay = limits.backoff if failed.backoff is None else failed.backoff
+    return _retry(message, headers, backoff(attempts, first_delay, moment.chance), limits, moment)
+
+
+def _after_uncounted_retry(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
+    """Returns the verdict for a ``Retry`` without ``max_attempts``, which does not count as an attempt."""
+    retries = h.number(message.headers, h.RETRIES) + 1
+    headers = h.rescheduled(message.headers, retries=retries)
+    has_failed_before = h.number(message.headers, h.ATTEMPTS) != 0
+    # The reason for the retry must not hide the error of a real failure.
+    if failed.steps is None and not has_failed_before:
+        headers[h.LAST_ERROR] = failed.error
+    return _retry(message, _cleared(headers), failed.after, limits, moment)
 
 
 def why_newer(headers: Headers, known: int | None) -> str:
@@ -181,7 +196,8 @@ def why_newer(headers: Headers, known: int | None) -> str:
     if known is None:
         return f"this worker does not know the job {h.name_of(headers)!r}"
     # Even if the payload can be decoded, it may have a new field or another meaning.
-    if (version := h.number(headers, h.VERSION, 1)) > known:
+    version = h.number(headers, h.VERSION, 1)
+    if version > known:
         return f"its payload has version {version}, and this worker knows version {known}"
     return ""
 
@@ -190,19 +206,18 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
     """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
     since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
     waited = max(0.0, moment.now - since)
-    why = f"waits for newer code: {error}"
-    fresh = _cleared(h.rescheduled(message.headers, last_error=why))
-    fresh.pop(h.TRACEBACK, None)
-    fresh.pop(h.FAILED_STEP, None)
+    headers = _cleared(h.rescheduled(message.headers, last_error=f"waits for newer code: {error}"))
+    headers.pop(h.TRACEBACK, None)
+    headers.pop(h.FAILED_STEP, None)
     if waited >= NEWER_CODE_TIMEOUT:
-        return buried(fresh, f"no worker with newer code came within a day: {error}", "", moment)
-    fresh[h.NEWER_SINCE] = since
+        return buried(headers, f"no worker with newer code came within a day: {error}", "", moment)
+    headers[h.NEWER_SINCE] = since
     if limits.in_place and not limits.in_lines:
-        fresh = _of_same_generation(message, fresh)
-    return Reschedule(fresh, newer_code_delay(waited, moment.chance))
+        headers = _of_same_generation(message, headers)
+    return Reschedule(headers, newer_code_delay(waited, moment.chance))
 
 
-def _again(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
+def _retry(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
     """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event that its
     consumer holds meanwhile is marked as ``HELD``, and keeps its generation."""
     if not limits.in_place or limits.in_lines:
@@ -219,36 +234,41 @@ def _cleared(headers: Headers) -> Headers:
     return headers
 
 
-def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> Verdict:
+def after_crash(message: Message, cause: ExitCause, limits: Limits, moment: Moment) -> Verdict:
     """Returns the verdict for an event that killed its executor: a retry with backoff, or a burial at ``max_crashes``
     or ``max_attempts``. A crash also counts as a failed attempt. A kill at the time limit is a timeout like any
-    other, which only ``max_attempts`` limits. ``how`` completes the sentence "its executor …", as in "was killed by
-    signal SIGSEGV"."""
-    headers = message.headers
-    attempts = h.number(headers, h.ATTEMPTS) + 1
-    lost_executors = h.number(headers, h.CRASHES) + 1
-    first = h.moment(headers, h.FIRST_FAILED) or moment.now
-    error = f"its executor {how}"
-    fresh = h.rescheduled(headers, attempts=attempts, crashes=lost_executors, first_failed=first, last_error=error)
-    fresh = _cleared(fresh)  # from now on its crashes mark it
-    fresh.pop(h.TRACEBACK, None)
-    fresh.pop(h.FAILED_STEP, None)
-    fresh[h.LAST_CRASH] = attempts
-    if how == OVERDUE:
-        fresh[h.LAST_TIMEOUT] = attempts
-        fresh[h.TIMEOUT_KILLS] = h.number(headers, h.TIMEOUT_KILLS) + 1
-    crashes = lost_executors - h.number(fresh, h.TIMEOUT_KILLS)
-    if crashes >= limits.max_crashes and how != OVERDUE:
-        exhausted, reason = "max_crashes", f"it killed {crashes} executors; the last {how}"
+    other, which only ``max_attempts`` limits."""
+    attempts = h.number(message.headers, h.ATTEMPTS) + 1
+    lost_executors = h.number(message.headers, h.CRASHES) + 1
+    first_failed = h.moment(message.headers, h.FIRST_FAILED) or moment.now
+    error = cause.describe()
+    headers = h.rescheduled(
+        message.headers, attempts=attempts, crashes=lost_executors, first_failed=first_failed, last_error=error
+    )
+    headers = _cleared(headers)  # From now on, its crashes mark the event as a suspect.
+    headers.pop(h.TRACEBACK, None)
+    headers.pop(h.FAILED_STEP, None)
+    headers[h.LAST_CRASH] = attempts
+    is_timeout = cause.kind is ExitKind.TIME_LIMIT
+    if is_timeout:
+        headers[h.LAST_TIMEOUT] = attempts
+        headers[h.TIMEOUT_KILLS] = h.number(message.headers, h.TIMEOUT_KILLS) + 1
+
+    crashes = lost_executors - h.number(headers, h.TIMEOUT_KILLS)
+    if crashes >= limits.max_crashes and not is_timeout:
+        exhausted_limit = "max_crashes"
+        reason = f"it killed {crashes} executors; {cause.describe('the last')}"
     elif attempts >= limits.max_attempts:
-        exhausted = "max_attempts"
+        exhausted_limit = "max_attempts"
         reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
     else:
-        return _again(message, fresh, backoff(attempts, limits.backoff, moment.chance), limits, moment)
+        return _retry(message, headers, backoff(attempts, limits.backoff, moment.chance), limits, moment)
+
     # A job that a flow has called reports its last crash to the flow.
-    if (limits.handles_last_crash or h.STEP_OPTIONS in headers) and h.EXHAUSTED not in headers:
-        return Reschedule(fresh | {h.EXHAUSTED: exhausted}, 0.0)
-    return buried(fresh, reason, "", moment)
+    reports_last_crash = limits.handles_last_crash or h.STEP_OPTIONS in message.headers
+    if reports_last_crash and h.EXHAUSTED not in message.headers:
+        return Reschedule(headers | {h.EXHAUSTED: exhausted_limit}, 0.0)
+    return buried(headers, reason, "", moment)
 
 
 def _of_same_generation(message: Message, headers: Headers) -> Headers:
@@ -259,10 +279,10 @@ def _of_same_generation(message: Message, headers: Headers) -> Headers:
     return headers
 
 
-def too_large(message: Message, most: int, moment: Moment) -> Verdict:
-    """Returns the verdict that buries an event because its body has more than ``most`` bytes."""
+def too_large(message: Message, max_bytes: int, moment: Moment) -> Verdict:
+    """Returns the verdict that buries an event because its body has more than ``max_bytes``."""
     size = len(message.body)
-    return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {most}", "", moment)
+    return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {max_bytes}", "", moment)
 
 
 def suspected(message: Message, delay: float = 0.0) -> Reschedule:
@@ -297,9 +317,10 @@ def recorded(burial: Bury) -> Ack | Bury:
 def burial_postponed(burial: Bury, now: float) -> Reschedule:
     """Returns the verdict that reschedules an event whose burial could not be recorded, marked as ``BURYING``. The
     delay is the time since the first try, within ``BURIAL_BACKOFF``."""
-    waited = now - (h.moment(burial.headers, h.DIED) or now)
-    least, most = BURIAL_BACKOFF
-    return Reschedule(h.rescheduled(burial.headers, burying=True), min(max(least, waited), most))
+    first_try = h.moment(burial.headers, h.DIED) or now
+    min_delay, max_delay = BURIAL_BACKOFF
+    delay = min(max(min_delay, now - first_try), max_delay)
+    return Reschedule(h.rescheduled(burial.headers, burying=True), delay)
 
 
 def burial_resumed(headers: Headers) -> Bury:
@@ -323,4 +344,6 @@ def reply_to_failure(kind: FailureKind, error: ErrorInfo, verdict: Verdict) -> R
 
 def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:
     """Returns an error reply with this ``name`` and the burial's reason, or None if the verdict is no burial."""
-    return of_error(name, h.text(verdict.headers, h.REASON)) if isinstance(verdict, Bury) else None
+    if not isinstance(verdict, Bury):
+        return None
+    return of_error(name, h.text(verdict.headers, h.REASON))

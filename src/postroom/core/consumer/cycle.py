@@ -67,15 +67,16 @@ class Cycle:
                 self._active.add(queue)
                 self.arrivals.add(queue.name)
             event = self._in_flight.arrived(delivery)
-            is_new = event.state is InFlightState.WAITING  # otherwise it has run here before a connection was lost
+            # An event in any other state has run here before a connection was lost.
+            is_new = event.state is InFlightState.WAITING
             delivery.is_unstarted = is_new and queue.gate.has_rate
             if is_new and delivery.is_duplicate and h.BURYING not in delivery.message.headers:
                 self._settlement.replaced(event, delivery.replaced_by)
             elif is_new and queue.recovery.is_in_doubt(event):
                 in_doubt.setdefault(queue, []).append(event)
             elif is_new and queue.prefetch is None:
-                # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
-                # loop.
+                # The queue is unsubscribed. An event is not returned merely because its executor is being replaced,
+                # since the broker would redeliver it in a loop.
                 self._settlement.give_back([event])
             elif not delivery.named and queue.declaration.once and h.KEY not in delivery.message.headers:
                 # once=True deduplicates by id, so the event needs a stable one.
@@ -96,7 +97,7 @@ class Cycle:
         declared = queue.declaration
         if event.state is InFlightState.RUNNING:
             return
-        if event.state is InFlightState.SETTLED:  # it has ended while its delivery was invalid
+        if event.state is InFlightState.SETTLED:  # It has ended while its delivery was invalid.
             self._settlement.resume(event)
             return
         if h.BURYING in delivery.message.headers:
@@ -105,9 +106,11 @@ class Cycle:
         if len(delivery.message.body) > declared.max_bytes:
             self._settlement.too_large(event, declared.max_bytes)
             return
-        if h.NOT_BEFORE in delivery.message.headers and (delay := self._until_due(event, queue)):
-            self._settlement.postpone(event, delay)
-            return
+        if h.NOT_BEFORE in delivery.message.headers:
+            delay = self._until_due(event, queue)
+            if delay:
+                self._settlement.postpone(event, delay)
+                return
         if queue.recovery.divert(event):
             return
         if queue.after_outage and delivery.returns == 0:
@@ -116,14 +119,18 @@ class Cycle:
             return
         if declared.schedule is not None and self._missed_ticks.drop_if_replaced(event, queue):
             return
-        # In an executor such an event would count as a start, and delay the other jobs.
-        if declared.jobs and queue.gate.has_rate and (why := _why_newer(event, declared.jobs)):
-            self._settlement.needs_newer_code(event, why)
-            return
-        if delay := queue.recovery.start_delay(event):
+        if declared.jobs and queue.gate.has_rate:
+            # In an executor, an event that needs newer code would count as a start, and delay the other jobs.
+            reason = _why_newer(event, declared.jobs)
+            if reason:
+                self._settlement.needs_newer_code(event, reason)
+                return
+        delay = queue.recovery.start_delay(event)
+        if delay:
             self._settlement.postpone(event, delay)
             return
-        if (duplicate := queue.gate.add(event)) is not None:
+        duplicate = queue.gate.add(event)
+        if duplicate is not None:
             self._settlement.replaced(duplicate, queue.waiting.kept_for(duplicate))
         if not self._admitted:
             asyncio.get_running_loop().call_soon(self._feed)
@@ -146,7 +153,7 @@ class Cycle:
         for queue in queues:
             for event, delay in queue.gate.take_postponed():
                 self._settlement.postpone(event, delay)
-        for feed in dict.fromkeys(queue.feed for queue in queues):  # the queues of a pool share one
+        for feed in dict.fromkeys(queue.feed for queue in queues):  # The queues of a pool share one.
             feed()
 
     def dispatch(
@@ -154,7 +161,8 @@ class Cycle:
     ) -> None:
         """Sends ``work``, which has these events of the queue, to the executor that the pool has chosen."""
         queue.recovery.send(executor, events, work, not_sent)
-        if saved_up := queue.gate.saved_up(events[0]):
+        saved_up = queue.gate.saved_up(events[0])
+        if saved_up:
             self._settlement.give_back(queue.withdraw(saved_up.__contains__))
 
     # 4. Settle
@@ -179,4 +187,5 @@ def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
     name = h.name_of(headers)
     if not name or h.has_expired(headers, time.time()):
         return ""
-    return why_newer(headers, jobs[name].version if name in jobs else None)
+    known_version = jobs[name].version if name in jobs else None
+    return why_newer(headers, known_version)

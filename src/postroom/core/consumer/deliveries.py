@@ -33,6 +33,7 @@ from .hook_calls import Hooks
 from .in_flight import Cancelled, InFlight, InFlightState
 from .log import Log
 from .missed_ticks import MissedTicks
+from .outcome_log import CancelStage
 from .queue_state import QueueState
 from .recoveries.choice import Recoveries
 from .settlement import Settlement, current_moment
@@ -301,7 +302,7 @@ class Deliveries:
                     found = found or False
             elif event.state is InFlightState.WAITING:
                 self.queues[queue].remove(event)
-                self.settlement.cancelled(event, cancel, " before it started")
+                self.settlement.cancelled(event, cancel, CancelStage.UNSTARTED)
                 found = True
             elif (
                 event.state is InFlightState.RUNNING

@@ -61,18 +61,18 @@ class Dispatcher:
         later: Callable[[QueueState, float], None],
     ) -> None:
         self.queues = queues
-        self._own = {queue.name: queue for queue in queues}
+        self._queues_by_name = {queue.name: queue for queue in queues}
         self._active = active
         self._size = size
         self._executors = executors
         self._run = run
         self._later = later
         self._competing = {queue.name: queue for queue in queues if size.competes(queue)}
-        self._time = dict.fromkeys(self._competing, 0.0)  # the seconds that each has had, as in fair queuing
-        self._clock = 0.0  # an idle queue saves up no time: its count begins here again
+        self._run_time = dict.fromkeys(self._competing, 0.0)  # the seconds of each queue, as in fair queuing
+        self._clock = 0.0  # An idle queue saves up no time: its count begins here again.
         self._turn = dict.fromkeys(self._competing, 0)
         self._turns = count(1)
-        self._ranking: deque[QueueState] = deque()  # those that have not had their turn since, the next first
+        self._ranking: deque[QueueState] = deque()  # the queues that have yet to get their turn, in order
         self._ranked: set[QueueState] = set()
         self._ranked_at_turn = 0
         self._ranked_until = 0.0
@@ -85,7 +85,7 @@ class Dispatcher:
         for queue in self._active.with_waiting():
             if queue.name in self._competing:
                 competing.append(queue)
-            elif queue.name in self._own:
+            elif queue.name in self._queues_by_name:
                 self._send_all(queue)
         if len(competing) == 1:
             self._send_all(competing[0])
@@ -95,12 +95,12 @@ class Dispatcher:
             self._share(competing)
 
     def serves(self, queue: QueueState) -> bool:
-        return queue.name in self._own
+        return queue.name in self._queues_by_name
 
     def ran(self, queue: QueueState, seconds: float) -> None:
         """Adds ``seconds`` to the queue's run time, which decides its priority when queues compete."""
-        if queue.name in self._time:
-            self._time[queue.name] += seconds
+        if queue.name in self._run_time:
+            self._run_time[queue.name] += seconds
 
     def is_full_for(self, queue: QueueState) -> bool:
         """Returns whether the queue may hold more slots, but other queues occupy all that it can get."""
@@ -122,9 +122,11 @@ class Dispatcher:
             self._ranked_until = now + RANKING_INTERVAL
             return queues
         self._later(queues[0], self._ranked_until - now)  # A slot may be free that only another queue can use.
-        first = set(islice(filter(self._awaits_turn, ranking), SHORTLIST))
+        next_queues = set(islice(filter(self._awaits_turn, ranking), SHORTLIST))
         holding = {name for executor in self._executors.all for name in executor.workload.slots}
-        return [queue for queue in queues if queue in first or queue not in self._ranked or queue.name in holding]
+        return [
+            queue for queue in queues if queue in next_queues or queue not in self._ranked or queue.name in holding
+        ]
 
     def _awaits_turn(self, queue: QueueState) -> bool:
         return bool(queue.waiting) and self._turn[queue.name] < self._ranked_at_turn
@@ -134,30 +136,40 @@ class Dispatcher:
         Then sends further events for the slots that a queue holds, unless another queue needs a slot."""
         turns = [self._rank(queue) for queue in queues if self._size.has_room_for(queue)]
         heapq.heapify(turns)
-        blocked = set()  # these were offered a slot, but none of their events may start now
+        blocked = set()  # These queues were offered a slot, but none of their events may start now.
         while turns:
             queue = self._competing[heapq.heappop(turns)[-1]]
             if not self._size.has_room_for(queue):
                 continue
             offers = [offer for offer in self._offers(queue, most_new=1) if offer.new_slots]
-            if offers and not self._send(queue, offers):
+            if not offers:
+                continue
+            was_sent = self._send(queue, offers)
+            if not was_sent:
                 blocked.add(queue)
-            elif offers and queue.waiting:
+            elif queue.waiting:
                 heapq.heappush(turns, self._rank(queue))
         waiting = [queue for queue in queues if queue.waiting and queue not in blocked]
         starved = list(islice(filter(self._wants_slot, waiting), 2))
-        if len(starved) <= 1:  # a queue does not starve itself
-            for queue in starved or waiting:
+        if len(starved) == 1:  # A queue does not starve itself.
+            self._send_all(starved[0])
+        elif not starved:
+            for queue in waiting:
                 self._send_all(queue)
 
     def _rank(self, queue: QueueState) -> tuple[int, float, float, int, str]:
         name = queue.name
-        total_time = max(self._time[name], self._clock)
+        total_time = max(self._run_time[name], self._clock)
         return self._size.held(queue), self._size.recent_time(queue), total_time, self._turn[name], name
 
     def _send_all(self, queue: QueueState) -> None:
-        while queue.waiting and (offers := self._offers(queue)) and self._send(queue, offers):
-            pass
+        while queue.waiting:
+            offers = self._offers(queue)
+            if not offers:
+                return
+            was_sent = self._send(queue, offers)
+            if not was_sent:
+                return
 
     def _offers(self, queue: QueueState, most_new: int | None = None) -> list[Offer]:
         """Returns an offer for each executor that has room for events of the queue. ``most_new`` limits the slots
@@ -167,7 +179,7 @@ class Dispatcher:
         spare = bounds.total - self._size.held(queue)
         if name in self._competing:
             spare = min(spare, self._size.free_for(queue))
-        surplus = max(0, -spare)  # the queue gives up so many slots as their events end
+        surplus = max(0, -spare)  # The queue gives up so many slots as their events end.
         if most_new is not None:
             spare = min(spare, most_new)
         if queue.former is not None:
@@ -176,28 +188,32 @@ class Dispatcher:
         for place in self._size.places(queue):
             workload = place.executor.workload
             held = workload.slots.get(name, 0)
-            new = max(0, min(spare, bounds.each - held, place.free))
-            slots = min(held + new - surplus, bounds.each)
+            new_slots = max(0, min(spare, bounds.per_executor - held, place.free))
+            slots = min(held + new_slots - surplus, bounds.per_executor)
             if slots <= 0:
                 continue
-            room = min(max(queue.room(workload.load[name], slots), new), workload.allowance(queue.declaration))
+            room = max(queue.room(workload.load[name], slots), new_slots)
+            room = min(room, workload.allowance(queue.declaration))
             if room > 0:
-                offers.append(Offer(place.executor, room, slots, new, (new > 0, *place.preference)))
+                merit = (new_slots > 0, *place.preference)
+                offers.append(Offer(place.executor, room, slots, new_slots, merit))
         return offers
 
     def _send(self, queue: QueueState, offers: list[Offer]) -> bool:
         """Sends the queue's next events to the executor with the best offer, and returns whether it did. If they are
         not due yet, schedules another try."""
-        best = max(reversed(offers), key=attrgetter("merit"))  # the async workers are in the first executor
+        # Among equal offers the last one wins, because the async workers are in the first executor.
+        best = max(reversed(offers), key=attrgetter("merit"))
         # A few events are spread over the executors, so that none is idle while another has several.
         most = min(best.room, math.ceil(len(queue.waiting) / len(offers)))
-        events, due = queue.gate.take(most, self._with_executors)
+        events, due_in = queue.gate.take(most, self._with_executors)
         if not events:
-            if due is not None:
-                self._later(queue, due)
+            if due_in is not None:
+                self._later(queue, due_in)
             return False
         if queue.name in self._competing:
-            self._clock = self._time[queue.name] = max(self._time[queue.name], self._clock)
+            self._clock = max(self._run_time[queue.name], self._clock)
+            self._run_time[queue.name] = self._clock
             self._turn[queue.name] = next(self._turns)
         queue.timing.served_at = time.monotonic()
         self._run(best.executor, queue, events, best.slots)

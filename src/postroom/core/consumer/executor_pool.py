@@ -3,12 +3,11 @@
 import logging
 import random
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any
 
-from postroom.base.policy.blame import OVERDUE, how_it_ended
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
@@ -33,7 +32,7 @@ from postroom.core.executor.protocol import (
     Work,
 )
 
-from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
+from .blocked_loop import CHECK_INTERVAL
 from .deliveries import Deliveries
 from .dispatcher import Dispatcher
 from .executor_process import ExecutorProcess
@@ -44,11 +43,11 @@ from .log import name as event_name
 from .quarantine import Quarantine
 from .queue_state import QueueState
 from .rebalancer import Rebalancer
+from .separation import Separation
 from .sizing.declared import DeclaredSize
 from .sizing.size import PoolSize
 from .time_limits import TimeLimits
 from .timers import Timers
-from .workload import Busy
 
 log = logging.getLogger("postroom")
 
@@ -82,12 +81,12 @@ class ExecutorPool:
         self._cycle = deliveries.cycle
         self._settlement = deliveries.settlement
         self._limits = TimeLimits(executors.kill_after, deliveries.log)
-        self._loops: defaultdict[ExecutorProcess, BlockedLoop] = defaultdict(BlockedLoop)
         self._log = deliveries.log
         self._quarantine = Quarantine(self, executors, deliveries)
         self._members: list[ExecutorProcess] = []
+        self._separation = Separation(self, self._members, deliveries.queues)
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
-        self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # each waits for the exit of its key
+        self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # A value waits for the exit of its key.
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -106,7 +105,7 @@ class ExecutorPool:
         return self.serving and self._dispatcher.serves(queue)
 
     @property
-    def _able(self) -> bool:
+    def _accepts_events(self) -> bool:
         return any(executor.accepts_events for executor in self._members)
 
     @property
@@ -119,7 +118,7 @@ class ExecutorPool:
         return self._size.is_adaptive
 
     @property
-    def _missing(self) -> bool:
+    def _lacks_executors(self) -> bool:
         return len(self._members) - len(self._retiring) < self.processes
 
     @property
@@ -132,10 +131,12 @@ class ExecutorPool:
 
     def _can_run(self, queue: QueueState) -> bool:
         """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
-        able = (executor for executor in self._members if executor.accepts_events)
-        return any(
-            executor not in self._retiring or executor.workload.allowance(queue.declaration) > 0 for executor in able
-        )
+        for executor in self._members:
+            if not executor.accepts_events:
+                continue
+            if executor not in self._retiring or executor.workload.allowance(queue.declaration) > 0:
+                return True
+        return False
 
     # Starting and stopping
 
@@ -148,20 +149,22 @@ class ExecutorPool:
             first.listen(self._received, self._died, self.feed)
             self._members.append(first)
             self.serve_in(first)
-        while self._missing:
+        while self._lacks_executors:
             self._members.append(self.start_one())
 
     def start_one(self, is_quarantine: bool = False) -> ExecutorProcess:
-        """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
+        """Starts an executor that reports to this pool."""
         # After a failed start the application is imported again, because its files may have been corrected.
-        imports, queues = self._start_failed, None
+        imports_again = self._start_failed
+        queues = None
         if self._template.has_main and self._is_process_pool:
-            imports = False
-        elif self._template.has_main:  # these queues must neither repeat its startup nor share its connections
-            imports, queues = imports or self._template.is_unsafe, self.names
-        executor = self._executors.start(
-            None if imports else self._template, is_quarantine=is_quarantine, queues=queues
-        )
+            imports_again = False
+        elif self._template.has_main:
+            # These queues must neither repeat the startup of the main process nor share its connections.
+            imports_again = self._start_failed or self._template.is_unsafe
+            queues = self.names
+        template = None if imports_again else self._template
+        executor = self._executors.start(template, is_quarantine=is_quarantine, queues=queues)
         taken = {member.index for member in self._members if member not in self._retiring}
         executor.index = next(index for index in count() if index not in taken)
         executor.listen(self._received, self._died, self.feed)
@@ -180,7 +183,8 @@ class ExecutorPool:
                 return
             if not self._start_failed and (declared.startup.main_process or not self._template.has_main):
                 self._executors.make_template(executor, declared, self._template)
-        if (predecessor := self._predecessor(executor)) is None:
+        predecessor = self._predecessor(executor)
+        if predecessor is None:
             self.serve_in(executor)
         else:
             self._successors[predecessor] = executor
@@ -193,11 +197,11 @@ class ExecutorPool:
         is_serial = self._size.threads == 1 and not any(queue.kind.is_async for queue in self.declarations)
         if executor.is_quarantine or not is_serial or not self._is_process_pool:
             return None
-        return next((each for each in self._retiring if each.index == executor.index), None)
+        return next((retiring for retiring in self._retiring if retiring.index == executor.index), None)
 
     def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
-        is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).each == 1
+        is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).per_executor == 1
         if is_single or (executor.is_quarantine and self._size.threads):
             executor.serve(self.declarations, 1)
         else:
@@ -220,30 +224,33 @@ class ExecutorPool:
         self._dispatcher = self._dispatcher_for(self.declarations)
         for queue in self.served:
             queue.attach(self.feed, self._quarantine.arrived)
-            if not self._able and queue.former is None:  # on RabbitMQ, returned events would lose their order
+            # A queue that has just moved here stays subscribed: on RabbitMQ, returned events would lose their order.
+            if not self._accepts_events and queue.former is None:
                 self._deliveries.unsubscribe(queue)
-        if self._able:
+        if self._accepts_events:
             self._subscribe()
         self.feed()
         self._check_soon()
 
     def _subscribe(self) -> None:
-        again = [queue.name for queue in self.served if queue.cannot_start]
-        if again:
-            log.warning("%s can start again", ", ".join(again))
+        recovered = [queue.name for queue in self.served if queue.cannot_start]
+        if recovered:
+            log.warning("%s can start again", ", ".join(recovered))
         for queue in self.served:
             queue.cannot_start = ""
             self._deliveries.subscribe(queue, self._size.ceiling(queue.declaration).executors)
 
     def stop(self) -> list[ExecutorProcess]:
         """Stops taking events and starting executors. Returns the remaining executors."""
-        self.serving, self.stopping = False, True
+        self.serving = False
+        self.stopping = True
         self._size.stop()
         return self._all_executors()
 
     def _all_executors(self) -> list[ExecutorProcess]:
-        alone = self._quarantine.executor
-        return [*self._members, *([] if alone is None else [alone])]
+        if self._quarantine.executor is None:
+            return [*self._members]
+        return [*self._members, self._quarantine.executor]
 
     # Messages from its executors
 
@@ -262,9 +269,8 @@ class ExecutorPool:
             case Done() | Failed():
                 self._finished(executor, message)
             case GaveBack(places):
-                events = self._deliveries.holds.without_recalled(
-                    self._deliveries.queues, executor.workload.take(places)
-                )
+                events = executor.workload.take(places)
+                events = self._deliveries.holds.without_recalled(self._deliveries.queues, events)
                 for queue in self._settlement.given_back(events, executor.is_quarantine):
                     self._deliveries.share(queue)
                     queue.feed()
@@ -275,8 +281,8 @@ class ExecutorPool:
             case Logged():
                 self._log.logged(message)
             case NeedsOwnProcess(name):
-                self._isolate(executor, name)
-                self._replace_now(executor)  # it accepts no more events
+                self._separation.isolate(executor, name, self._size)
+                self.replace_now(executor)  # It accepts no more events.
             case ThreadHazard(text):
                 self._log.thread_hazard(text)
             case UsedDatabase(name):
@@ -318,15 +324,16 @@ class ExecutorPool:
     def _stopped_overdue(self, executor: ExecutorProcess, failed: Failed) -> None:
         """Treats an event that was stopped after its hard limit as if its executor had been killed for it."""
         (event,) = executor.workload.take(failed.places)
-        self._settlement.interrupted(event, OVERDUE, failed.seconds)
+        self._settlement.interrupted(event, ExitCause(ExitKind.TIME_LIMIT), failed.seconds)
         if event.state is not InFlightState.SETTLED:
             self._settlement.wait_again([event])
         self._feed_elsewhere([self._deliveries.queues[failed.queue]])
 
     def _became_ready(self, executor: ExecutorProcess) -> None:
-        was_able = self._able
+        accepted_events = self._accepts_events
         executor.ready = True
-        self._failures, self._start_failed = 0, False
+        self._failures = 0
+        self._start_failed = False
         self._log.executor_started(self.names)
         self._executors.forward_unlogged()
         if executor.is_quarantine:
@@ -335,7 +342,8 @@ class ExecutorPool:
         self._end_replaced()
         self.starts.succeeded()
         self._executors.housekeeping.start()
-        if self.serving and not (was_able and all(queue.executors for queue in self.served)):
+        was_subscribed = accepted_events and all(queue.executors for queue in self.served)
+        if self.serving and not was_subscribed:
             self._subscribe()
 
     def leave_shared_threads(self, reasons: dict[str, str]) -> bool:
@@ -343,7 +351,8 @@ class ExecutorPool:
         with the size that it has declared. Returns False if there is nothing to change."""
         if len(self.declarations) == 1 and self._size.threads is None:
             return False
-        if leaving := dict(list(reasons.items())[: len(self.declarations) - 1]):
+        leaving = dict(list(reasons.items())[: len(self.declarations) - 1])
+        if leaving:
             self.give_away(leaving)
         if len(leaving) < len(reasons):
             self._size.stop()
@@ -369,33 +378,13 @@ class ExecutorPool:
     def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
         """Isolates the failed event's queue, because its worker seems to need the main thread. If that need is
         certain, the event runs again and no attempt is counted. Otherwise it fails like any other."""
-        self._isolate(executor, failed.queue)
+        self._separation.isolate(executor, failed.queue, self._size)
         if not failed.needs_main_thread:
             self._finished(executor, failed)
             return
         self._run_again(executor, failed, "it did not have the main thread")
 
-    def _isolate(self, executor: ExecutorProcess, name: str) -> None:
-        """Has each further event of the queue run alone in a process, on its main thread. The executors in which the
-        queue has run are replaced, because it may have left objects there that belong to another thread."""
-        if name not in self.names or self.stopping:
-            return
-        queue = self._deliveries.queues[name]
-        if self._size.is_exclusive(queue):
-            return
-        if not self._size.isolate(queue):
-            if not self.leave_shared_threads({name: "its worker needs the main thread"}):
-                executor.end()  # it is the pool's only queue, so it will have the next executor to itself
-            return
-        text = (
-            "%s is not thread-safe, so each of its jobs gets a process to itself. Declare it with thread_safe=False"
-        )
-        log.warning(text, name)
-        for member in self._members.copy():
-            if member.workload.done[name] or member.workload.load.get(name):
-                self._replace_now(member)
-
-    def _replace_now(self, executor: ExecutorProcess) -> None:
+    def replace_now(self, executor: ExecutorProcess) -> None:
         """Has the executor finish its running events and exit, and starts another one meanwhile."""
         executor.end()
         if executor not in self._retiring:
@@ -409,33 +398,6 @@ class ExecutorPool:
         self._settlement.cut_short(events, why, failed.seconds)
         for queue in self._settlement.wait_again(events):
             queue.feed()
-
-    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[Busy]) -> None:
-        """Gives the queue of each ``running`` event its own executor, and replaces the executor whose shared event
-        loop was blocked. The running events go on. If they are of several queues, their failures count as no
-        attempt."""
-        names = sorted({busy.queue.name for busy in running})
-        workload = executor.workload
-        if len(names) > 1:
-            workload.excused.update(
-                event for slot in workload.running() for event in slot if workload.is_async(event)
-            )
-        if (
-            not executor.accepts_events
-            or not self.serving
-            or sum(queue.kind.is_async for queue in self.declarations) <= 1
-        ):
-            return
-        log.warning(
-            "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
-            " its own. Move blocking calls into asyncio.to_thread, or declare their worker with dedicated=True",
-            ", ".join(names),
-        )
-        leaving = [name for name in names if name in self.names][: len(self.declarations) - 1]
-        for name in leaving:
-            self._deliveries.queues[name].former = executor
-        self.give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
-        self._replace_now(executor)
 
     # Events for its executors
 
@@ -469,8 +431,7 @@ class ExecutorPool:
 
     def _assign(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int) -> None:
         """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. Also
-        schedules the checks of time limits, and recycles the
-        executor if that is due."""
+        schedules the checks of time limits, and recycles the executor if that is due."""
         is_lone = self._size.is_adaptive and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
         work.is_exclusive = self._size.is_exclusive(queue)
@@ -497,21 +458,14 @@ class ExecutorPool:
             Rebalancer(self._size, self._dispatcher, self._members, self._deliveries).run()
         self._end_replaced()
         for executor in self._all_executors():
-            if executor.ready and executor.workload.events:
-                self._check_soon()
-                if self._shares_loop(executor) and (running := self._loops[executor].check(executor)):
-                    self._leave_blocked_loop(executor, running)
-                self._limits.enforce(executor)
-                if executor.stopping and not (
-                    executor.killed or executor.is_quarantine or executor in self._retiring
-                ):
-                    self._retire(executor)  # the pool's other events need not wait for its end
-
-    def _shares_loop(self, executor: ExecutorProcess) -> bool:
-        """Returns whether this executor has async queues that Postroom has put together. A pool whose size the
-        command has given is never split."""
-        shared = executor.shared and not executor.is_quarantine and self._size.splits_blocked_loops
-        return shared and any(executor.workload.queues[name].kind.is_async for name in executor.workload.slots)
+            if not executor.ready or not executor.workload.events:
+                continue
+            self._check_soon()
+            self._separation.check_loop(executor, self._size)
+            self._limits.enforce(executor)
+            needs_no_successor = executor.killed or executor.is_quarantine or executor in self._retiring
+            if executor.stopping and not needs_no_successor:
+                self._retire(executor)  # The pool's other events need not wait for its end.
 
     def _resize(self, lag: float) -> None:
         """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
@@ -524,8 +478,9 @@ class ExecutorPool:
             executor for executor in self._members if executor.accepts_events and executor not in self._retiring
         ]
         idle = [executor for executor in reversed(serving) if not executor.workload.events]
-        for executor in idle[: max(0, len(serving) - self._size.processes)]:
-            self._retiring[executor] = True  # it needs no successor
+        surplus = max(0, len(serving) - self._size.processes)
+        for executor in idle[:surplus]:
+            self._retiring[executor] = True  # It needs no successor.
             executor.end()
         self.feed()
 
@@ -551,52 +506,63 @@ class ExecutorPool:
     def _end_replaced(self) -> None:
         """Ends each retiring executor whose successor is ready, unless it has yet to start an event of a queue with
         ``recycle_events``."""
-        for executor, replaced in self._retiring.items():
-            if replaced and not executor.stopping and not executor.workload.has_unstarted_counted():
+        for executor, has_successor in self._retiring.items():
+            if has_successor and not executor.stopping and not executor.workload.has_unstarted_counted():
                 executor.end()
 
     def _died(self, executor: ExecutorProcess, status: int) -> None:
-        how = OVERDUE if executor.workload.overdue else how_it_ended(status)
-        idle = executor.accepts_events and not executor.workload.done and not executor.workload.running()
-        had = dict.fromkeys(
-            self._deliveries.queues[event.delivery.queue] for event in executor.workload.events.values()
+        workload = executor.workload
+        cause = ExitCause(ExitKind.TIME_LIMIT) if workload.overdue else ExitCause.from_status(status)
+        was_unused = executor.accepts_events and not workload.done and not workload.running()
+        held_queues = dict.fromkeys(
+            self._deliveries.queues[event.delivery.queue] for event in workload.events.values()
         )
         self._size.died(executor)
-        for event in executor.workload.take_finished():
+        for event in workload.take_finished():
             self._settlement.consumed([event], None)
         if not executor.is_quarantine:
             self._members.remove(executor)
-            self._loops.pop(executor, None)
+            self._separation.forget(executor)
             self._retiring.pop(executor, None)
-            if (successor := self._successors.pop(executor, None)) is not None and not successor.stopping:
+            successor = self._successors.pop(executor, None)
+            if successor is not None and not successor.stopping:
                 self.serve_in(successor)
         for queue in self._deliveries.queues.values():
             if queue.former is executor:
                 queue.former = None
-        fed = self._quarantine.died(executor, how)
+        queues_to_feed = self._quarantine.died(executor, cause)
         if not self.stopping:
-            self._replace(executor, how, idle)
-        for queue in fed:
+            self._replace(executor, cause, was_unused)
+        for queue in queues_to_feed:
             queue.feed()
-        self._feed_elsewhere(had)
+        self._feed_elsewhere(held_queues)
 
-    def _replace(self, executor: ExecutorProcess, how: str, idle: bool) -> None:
+    def _replace(self, executor: ExecutorProcess, cause: ExitCause, was_unused: bool) -> None:
         if not executor.ready:
-            if not executor.stopping and executor.pid:  # if only the fork has failed, an import may succeed
-                self.starts.died(executor, f"its executor {how} while it started")
+            if not executor.stopping and executor.pid:  # If only the fork has failed, an import may succeed.
+                self.starts.died(executor, f"{cause.describe()} while it started")
             self._failures += 1
             self._start_failed = True
-            if not executor.is_quarantine:  # an ordinary executor may still be starting
+            if not executor.is_quarantine:  # Otherwise an ordinary executor may still be starting.
                 for queue in self.served:
                     if not self._can_run(queue):
                         self._deliveries.unsubscribe(queue)
-        elif not executor.stopping or (not executor.killed and (executor.status or executor.workload.running())):
-            self._log.executor_died(self.names, how, executor.is_quarantine)
-            # If it died idle, no event caused that, and the next executor may die too. So back off.
-            self._failures += idle
+        elif not _ended_as_asked(executor):
+            self._log.executor_died(self.names, cause, executor.is_quarantine)
+            if was_unused:  # No event has caused its death, so the next executor may die too. Back off.
+                self._failures += 1
         delay = restart_delay(self._failures, random.random()) if self._failures else 0.0
         if executor.is_quarantine:
             self._quarantine.reopen(delay)
-        elif self._missing:
+        elif self._lacks_executors:
             self._timers.at(f"start {len(self._members)}", delay, self.start)
         self.feed()
+
+
+def _ended_as_asked(executor: ExecutorProcess) -> bool:
+    """Returns whether the consumer has killed a stopping executor, or it has finished its events and exited."""
+    if not executor.stopping:
+        return False
+    if executor.killed:
+        return True
+    return not executor.status and not executor.workload.running()

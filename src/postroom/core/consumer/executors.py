@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.policy.blame import how_it_ended
+from postroom.base.policy.blame import ExitCause
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
 from postroom.base.url import without_login
 from postroom.brokers.questions import Cancelling
@@ -188,7 +188,7 @@ class Executors:
             self._first_declared = self._first_declared or answer
             return executor, answer
         if not isinstance(answer, StartFailed):
-            raise ChildProcessError(f"the executor {how_it_ended(answer)} while it started")
+            raise ChildProcessError(f"{ExitCause.from_status(answer).describe('the executor')} while it started")
         if answer.outdated:
             if self._first_declared is not None:
                 self.on_update()

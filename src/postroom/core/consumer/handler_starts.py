@@ -44,7 +44,8 @@ class HandlerStarts:
 
     def starting(self, executor: ExecutorProcess, name: str) -> None:
         """Notes that the worker of the queue ``name`` is starting, or that none is if ``name`` is empty."""
-        executor.starting, timer = name, f"slow start {executor.pid}"
+        executor.starting = name
+        timer = f"slow start {executor.pid}"
         self._timers.cancel(timer)
         if name:
             self._timers.at(timer, SLOW_START, partial(self._starts_slowly, executor))
@@ -66,7 +67,7 @@ class HandlerStarts:
         name = executor.starting
         if not name or self._pool.has_chosen_pool(name):
             self.failed(dict.fromkeys(self._pool.names, reason))
-        elif name in self._pool.names:  # otherwise it has already moved
+        elif name in self._pool.names:  # Otherwise the queue has already moved.
             if executor.is_quarantine or len(self._pool.names) == 1:
                 self.failed({name: reason})
             else:
@@ -76,16 +77,18 @@ class HandlerStarts:
         """Moves the queues whose workers cannot start to other pools, and has the executor serve the rest. Ends the
         executor if no queue remains, or if it is the quarantine executor."""
         reasons = {name: reason for name, reason in reasons.items() if name in self._pool.names}
-        if executor.is_quarantine or len(reasons) == len(self._pool.names):
-            executor.end()
-            # Workers that need the main thread can start in their own executor. The last one keeps this pool.
-            misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
-            movable = misplaced and executor.shared and not executor.is_quarantine
-            if not (movable and self._pool.leave_shared_threads(misplaced)):
-                self.failed(reasons)
+        if not executor.is_quarantine and len(reasons) != len(self._pool.names):
+            self._pool.give_away(reasons)
+            self._pool.serve_in(executor)
             return
-        self._pool.give_away(reasons)
-        self._pool.serve_in(executor)
+        executor.end()
+        # Workers that need the main thread can start in their own executor. The last one keeps this pool.
+        misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
+        if misplaced and executor.shared and not executor.is_quarantine:
+            has_moved = self._pool.leave_shared_threads(misplaced)
+            if has_moved:
+                return
+        self.failed(reasons)
 
     def succeeded(self) -> None:
         if not self.first.done():
@@ -96,13 +99,13 @@ class HandlerStarts:
         with the reasons if it is pending."""
         if not self.first.done():
             self.first.set_result(reasons)
-        if self._pool.serving:
-            news: dict[str, list[str]] = {}
-            for name, reason in reasons.items():
-                queue = self._queues[name]
-                if reason != queue.cannot_start:
-                    queue.cannot_start = reason
-                    news.setdefault(reason, []).append(name)
-            for reason, names in news.items():
-                text = "%s cannot start; Postroom keeps trying. The reason:\n%s"
-                log.error(text, ", ".join(names), reason.strip())
+        if not self._pool.serving:
+            return
+        names_by_new_reason: dict[str, list[str]] = {}
+        for name, reason in reasons.items():
+            queue = self._queues[name]
+            if reason != queue.cannot_start:
+                queue.cannot_start = reason
+                names_by_new_reason.setdefault(reason, []).append(name)
+        for reason, names in names_by_new_reason.items():
+            log.error("%s cannot start; Postroom keeps trying. The reason:\n%s", ", ".join(names), reason.strip())

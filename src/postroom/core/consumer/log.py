@@ -12,6 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.formatting import some_of
+from postroom.base.policy.blame import ExitCause
 from postroom.base.policy.failures import places
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import Ack, Bury, Verdict
@@ -63,13 +64,14 @@ class Log:
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
         """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
         reload, updates the queues' options and the release."""
-        kept = {queue.name: RecordOptions(queue.search_by, queue.keep_details, queue.role) for queue in queues}
+        options = {queue.name: RecordOptions(queue.search_by, queue.keep_details, queue.role) for queue in queues}
         self._roles |= {queue.name: queue.role for queue in queues}
         self.metrics.release = declared.release
         if self._history is not None:
-            self._history.queues, self._history.release = {**self._history.queues, **kept}, declared.release
+            self._history.queues = {**self._history.queues, **options}
+            self._history.release = declared.release
         elif declared.history.url != HISTORY_OFF:
-            self._history = Recorder(HistoryStore(broker, declared.history), kept, declared.release)
+            self._history = Recorder(HistoryStore(broker, declared.history), options, declared.release)
         self.metrics.unrecorded = self._history is None
 
     def thread_hazard(self, text: str) -> None:
@@ -88,59 +90,63 @@ class Log:
 
     # Events
 
-    def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
-        self.metrics.consumed(events, seconds)
+    def consumed(self, deliveries: Sequence[Delivery], seconds: float | None) -> None:
+        self.metrics.consumed(deliveries, seconds)
         if self._history is not None:
-            self._history.record(events, seconds, "consumed")
+            self._history.record(deliveries, seconds, "consumed")
         if not self._writes_consumed:
             return
         took = "" if seconds is None else f" in {duration(seconds)}"
-        is_suspension = len(events) == 1 and events[0] is self._suspended
+        is_suspension = len(deliveries) == 1 and deliveries[0] is self._suspended
         outcome = f"suspended{took}" if is_suspension else f"succeeded{took}"
-        for event in events:
-            self._write(logging.DEBUG, event, "%s", outcome)
+        for delivery in deliveries:
+            self._write(logging.DEBUG, delivery, "%s", outcome)
         if self._prints:
             # The events are done even if printing fails: the terminal or pipe may be closed, or the disk full.
             with suppress(OSError):
-                sys.stdout.write("".join(f"{self._success_line(event, outcome)}\n" for event in events))
+                sys.stdout.write("".join(f"{self._success_line(delivery, outcome)}\n" for delivery in deliveries))
                 sys.stdout.flush()
 
-    def _success_line(self, event: Delivery, outcome: str) -> str:
+    def _success_line(self, delivery: Delivery, outcome: str) -> str:
         if not self._as_json:
-            return f"{safe(name(event))} {outcome}"
-        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(event)} {outcome}"}
-        return json_line(fields | {"queue": event.queue, "event": event.message.id})
+            return f"{safe(name(delivery))} {outcome}"
+        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(delivery)} {outcome}"}
+        return json_line(fields | {"queue": delivery.queue, "event": delivery.message.id})
 
-    def steps(self, event: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
+    def steps(self, delivery: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
         """Takes the report of an attempt whose outcome is logged next. Each caught failure is logged, counted and
         recorded as a failed attempt. If the event ``is_done``, the last of them stands for its outcome."""
         if is_done and not report.caught:
-            if h.STEP_OPTIONS in event.message.headers:  # In its own queue, the job has succeeded like any other.
+            if h.STEP_OPTIONS in delivery.message.headers:  # In its own queue, the job has succeeded like any other.
                 return
-            role = self._roles.get(event.queue) or role_by_name(event.queue)
+            role = self._roles.get(delivery.queue) or role_by_name(delivery.queue)
             if report.step and not report.ending and role is not QueueRole.STEPS:
-                self._suspended = event
+                self._suspended = delivery
         if report.ending == "done":
-            self.metrics.flow_ended(event.queue, report.failed_steps)
+            self.metrics.flow_ended(delivery.queue, report.failed_steps)
         for failure in report.caught:
             is_outcome = is_done and failure is report.caught[-1]
-            self._annotate(event, structs.replace(report if is_outcome else StepReport(), step=failure.step))
-            final = Outcome.FAILED if is_outcome and h.STEP_OPTIONS in event.message.headers else ""
-            self._not_consumed(
-                event, seconds if is_outcome else None, "failed", str(failure.error), failure.traceback, final
+            step_report = report if is_outcome else StepReport()
+            self._annotate(delivery, structs.replace(step_report, step=failure.step))
+            is_final = is_outcome and h.STEP_OPTIONS in delivery.message.headers
+            final = Outcome.FAILED if is_final else ""
+            run_time = seconds if is_outcome else None
+            error = str(failure.error)
+            self._not_consumed(delivery, run_time, "failed", error, failure.traceback, final)
+            text = "step %s was given up: %s"
+            self._write_failure(
+                logging.WARNING, delivery, text, (failure.step, error), failure.traceback, step=failure.step
             )
-            text, values = "step %s was given up: %s", (failure.step, str(failure.error))
-            self._write_failure(logging.WARNING, event, text, values, failure.traceback, step=failure.step)
         if not (is_done and report.caught):
-            self._annotate(event, report)
+            self._annotate(delivery, report)
 
-    def _annotate(self, event: Delivery, report: StepReport) -> None:
+    def _annotate(self, delivery: Delivery, report: StepReport) -> None:
         if self._history is not None:
-            self._history.annotate(event, report)
+            self._history.annotate(delivery, report)
 
     def verdict(
         self,
-        event: Delivery,
+        delivery: Delivery,
         verdict: Verdict,
         seconds: float | None = None,
         traceback: str = "",
@@ -153,62 +159,67 @@ class Log:
         headers = verdict.headers
         if isinstance(verdict, Bury):
             reason = h.text(headers, h.REASON).rstrip(".")
-            self._not_consumed(event, seconds, "buried", error or reason, traceback)
+            self._not_consumed(delivery, seconds, "buried", error or reason, traceback)
             text = "is a dead letter: %s; see: postroom dead show %s"
-            self._write_failure(logging.ERROR, event, text, (reason, f"{event.queue} {event.message.id}"), traceback)
+            self._write_failure(
+                logging.ERROR, delivery, text, (reason, f"{delivery.queue} {delivery.message.id}"), traceback
+            )
             return
-        attempt, delay, error = h.number(headers, h.ATTEMPTS), verdict.delay, h.text(headers, h.LAST_ERROR)
-        self._not_consumed(event, seconds, "failed", error, traceback)
+        attempt = h.number(headers, h.ATTEMPTS)
+        delay = verdict.delay
+        error = h.text(headers, h.LAST_ERROR)
+        self._not_consumed(delivery, seconds, "failed", error, traceback)
         text = "attempt %d failed, next in %.1f s: %s"
         values = attempt, delay, error
-        self._write_failure(logging.WARNING, event, text, values, traceback, attempt=attempt, next_try=delay)
+        self._write_failure(logging.WARNING, delivery, text, values, traceback, attempt=attempt, next_try=delay)
 
-    def request_failed(self, event: Delivery, error: str, traceback: str, seconds: float) -> None:
+    def request_failed(self, delivery: Delivery, error: str, traceback: str, seconds: float) -> None:
         """Counts and records a failed request as dropped. Logs it only if its traceback is new, because the
         caller gets the error, and may expect it."""
-        self._not_consumed(event, seconds, "dropped", error, traceback, Outcome.FAILED)
-        if new := self._new(event, traceback):
-            self._write(
-                logging.WARNING, event, "failed, which is the answer to its request: %s", error, traceback=new
-            )
+        self._not_consumed(delivery, seconds, "dropped", error, traceback, Outcome.FAILED)
+        new_traceback = self._traceback_if_new(delivery, traceback)
+        if new_traceback:
+            text = "failed, which is the answer to its request: %s"
+            self._write(logging.WARNING, delivery, text, error, traceback=new_traceback)
 
-    def needs_newer_code(self, event: Delivery, reason: str, delay: float) -> None:
+    def needs_newer_code(self, delivery: Delivery, reason: str, delay: float) -> None:
         """Records that the event waits for newer code. Only its first try is a warning."""
-        self._not_consumed(event, 0.0, "retried", f"it waits for newer code: {reason}")
-        level = logging.DEBUG if h.NEWER_SINCE in event.message.headers else logging.WARNING
-        self._write(level, event, "waits for newer code, next try in %.1f s: %s", delay, reason, next_try=delay)
+        self._not_consumed(delivery, 0.0, "retried", f"it waits for newer code: {reason}")
+        level = logging.DEBUG if h.NEWER_SINCE in delivery.message.headers else logging.WARNING
+        self._write(level, delivery, "waits for newer code, next try in %.1f s: %s", delay, reason, next_try=delay)
 
-    def retry_requested(self, event: Delivery, delay: float, reason: str, seconds: float | None) -> None:
-        self._not_consumed(event, seconds, "retried", reason)
-        self._write(logging.INFO, event, "runs again in %g s: %s", delay, reason)
+    def retry_requested(self, delivery: Delivery, delay: float, reason: str, seconds: float | None) -> None:
+        self._not_consumed(delivery, seconds, "retried", reason)
+        self._write(logging.INFO, delivery, "runs again in %g s: %s", delay, reason)
 
-    def republished(self, event: Delivery, reason: str, traceback: str, seconds: float) -> None:
+    def republished(self, delivery: Delivery, reason: str, traceback: str, seconds: float) -> None:
         """Records an attempt whose worker has published and logged its retry. Only a failure has a ``traceback``."""
-        self._not_consumed(event, seconds, "failed" if traceback else "retried", reason, traceback)
+        outcome = "failed" if traceback else "retried"
+        self._not_consumed(delivery, seconds, outcome, reason, traceback)
 
-    def dropped(self, event: Delivery, reason: str, seconds: float | None) -> None:
+    def dropped(self, delivery: Delivery, reason: str, seconds: float | None) -> None:
         """Records that the worker raised ``Drop``."""
-        self._not_consumed(event, seconds, "dropped", reason)
-        self._write(logging.WARNING, event, "dropped: %s", reason)
+        self._not_consumed(delivery, seconds, "dropped", reason)
+        self._write(logging.WARNING, delivery, "dropped: %s", reason)
 
-    def cancelled(self, event: Delivery, reason: str) -> None:
-        self._not_consumed(event, None, "dropped", reason, final=Outcome.CANCELLED)
-        self._write(logging.WARNING, event, "dropped: %s", reason)
+    def cancelled(self, delivery: Delivery, reason: str) -> None:
+        self._not_consumed(delivery, None, "dropped", reason, final=Outcome.CANCELLED)
+        self._write(logging.WARNING, delivery, "dropped: %s", reason)
 
-    def expired(self, event: Delivery, reason: str) -> None:
+    def expired(self, delivery: Delivery, reason: str) -> None:
         """Records that the event expired before it started."""
-        self._not_consumed(event, 0.0, "dropped", reason)
-        self._write(logging.INFO, event, "is not started: %s", reason)
+        self._not_consumed(delivery, 0.0, "dropped", reason)
+        self._write(logging.INFO, delivery, "is not started: %s", reason)
 
-    def replaced(self, event: Delivery, reason: str) -> None:
+    def replaced(self, delivery: Delivery, reason: str) -> None:
         """Records that ``unique_by`` dropped the event in favour of another with the same key."""
-        self._not_consumed(event, 0.0, "dropped", reason, final=Outcome.DROPPED)
-        self._write(logging.DEBUG, event, "is dropped: %s", reason)
+        self._not_consumed(delivery, 0.0, "dropped", reason, final=Outcome.DROPPED)
+        self._write(logging.DEBUG, delivery, "is dropped: %s", reason)
 
-    def interrupted(self, events: Sequence[Delivery], why: str, seconds: float | None = None) -> None:
+    def interrupted(self, deliveries: Sequence[Delivery], reason: str, seconds: float | None = None) -> None:
         """Records that events of one queue have run without an outcome, and will run again."""
         if self._history is not None:
-            self._history.record(events, seconds, "interrupted", why)
+            self._history.record(deliveries, seconds, "interrupted", reason)
 
     def logged(self, logged: Logged) -> None:
         """Keeps the log lines of running events for the history."""
@@ -216,58 +227,71 @@ class Log:
             for event_id, line in logged.lines:
                 self._history.logged(logged.queue, event_id, line)
 
-    def answered(self, event: Delivery, error: str) -> None:
+    def answered(self, delivery: Delivery, error: str) -> None:
         """Logs that a request was answered with an error. ``error`` is the name of the exception."""
-        self._write(logging.INFO, event, "is answered with %s", error)
+        self._write(logging.INFO, delivery, "is answered with %s", error)
 
-    def runs_alone(self, events: Sequence[Delivery]) -> None:
+    def runs_alone(self, deliveries: Sequence[Delivery]) -> None:
         """Names suspects before they start. If they take the consumer down with them, as running out of memory does
         on Kubernetes, nothing else in the log says which events were running."""
         text = "is suspected of causing a crash, and now runs alone"
-        if len(events) > 1:
-            text = f"is suspected of causing a crash, and now runs apart in a batch of {len(events)}"
-        self._write(logging.WARNING, events[0], text)
+        if len(deliveries) > 1:
+            text = f"is suspected of causing a crash, and now runs apart in a batch of {len(deliveries)}"
+        self._write(logging.WARNING, deliveries[0], text)
 
-    def runs_long(self, event: Delivery, seconds: float, limit: float, stack: str) -> None:
+    def runs_long(self, delivery: Delivery, seconds: float, limit: float, stack: str) -> None:
         """Warns that the event has used half of its time limit, and shows where its worker is."""
         self._write(
-            logging.WARNING, event, "has run for %.1f s of its %g s", seconds, limit, traceback=stack.rstrip()
+            logging.WARNING, delivery, "has run for %.1f s of its %g s", seconds, limit, traceback=stack.rstrip()
         )
 
     def _not_consumed(
-        self, event: Delivery, seconds: float | None, outcome: str, error: str, traceback: str = "", final: str = ""
+        self,
+        delivery: Delivery,
+        seconds: float | None,
+        outcome: str,
+        error: str,
+        traceback: str = "",
+        final: str = "",
     ) -> None:
-        self.metrics.not_consumed(event, outcome)
+        self.metrics.not_consumed(delivery, outcome)
         if self._history is not None:
-            self._history.record([event], seconds, outcome, error, traceback, final)
+            self._history.record([delivery], seconds, outcome, error, traceback, final)
 
     def _write_failure(
-        self, level: int, event: Delivery, text: str, values: tuple[object, ...], traceback: str, **fields: object
+        self, level: int, delivery: Delivery, text: str, values: tuple[object, ...], traceback: str, **fields: object
     ) -> None:
         """Logs a failure, with its traceback only if that is new, and forwards it with its traceback."""
-        self._write(level, event, text, *values, traceback=self._new(event, traceback), **fields)
-        fields |= {"queue": event.queue, "event": event.message.id}
-        self._forward(event.queue, LogFailure(level, f"{name(event)} {text % values}", traceback.rstrip(), fields))
+        self._write(level, delivery, text, *values, traceback=self._traceback_if_new(delivery, traceback), **fields)
+        fields |= {"queue": delivery.queue, "event": delivery.message.id}
+        self._forward(
+            delivery.queue, LogFailure(level, f"{name(delivery)} {text % values}", traceback.rstrip(), fields)
+        )
 
     def _write(
-        self, level: int, event: Delivery, text: str, *values: object, traceback: str = "", **fields: object
+        self, level: int, delivery: Delivery, text: str, *values: object, traceback: str = "", **fields: object
     ) -> None:
         """Logs a line about the event. ``traceback`` is text, because the exception was raised in another process."""
         if not _log.isEnabledFor(level):
             return
-        extra = {"queue": event.queue, "event": event.message.id, **fields}
-        if its_name := h.name_of(event.message.headers):
-            extra["event_name"] = its_name
-        values = name(event), *values
+        extra = {"queue": delivery.queue, "event": delivery.message.id, **fields}
+        job_name = h.name_of(delivery.message.headers)
+        if job_name:
+            extra["event_name"] = job_name
+        values = name(delivery), *values
         record = _log.makeRecord(_log.name, level, __file__, 0, f"%s {text}", values, None, extra=extra)
         record.exc_text = traceback or None
         _log.handle(record)
 
-    def _new(self, event: Delivery, traceback: str) -> str:
+    def _traceback_if_new(self, delivery: Delivery, traceback: str) -> str:
         """Returns the traceback and remembers it as logged, or "" if the same one was logged for this queue within
         the last hour."""
-        now, kind = time.monotonic(), (event.queue, hash(places(traceback)))
-        if not traceback or now - self._tracebacks.get(kind, float("-inf")) < TRACEBACK_INTERVAL:
+        if not traceback:
+            return ""
+        now = time.monotonic()
+        kind = (delivery.queue, hash(places(traceback)))
+        logged_at = self._tracebacks.get(kind, float("-inf"))
+        if now - logged_at < TRACEBACK_INTERVAL:
             return ""
         self._tracebacks[kind] = now
         self._tracebacks.move_to_end(kind)
@@ -281,15 +305,13 @@ class Log:
         self.metrics.started[tuple(queues)] += 1
         _log.debug("an executor of %s is ready", some_of(queues))
 
-    def executor_died(self, queues: Sequence[str], how: str, alone: bool) -> None:
-        """Records that an executor exited unexpectedly. ``alone`` is true for the quarantine executor."""
+    def executor_died(self, queues: Sequence[str], cause: ExitCause, is_quarantine: bool) -> None:
+        """Records that an executor exited unexpectedly."""
         self.metrics.died[tuple(queues)] += 1
-        text = (
-            "the separate executor for suspect events of %s %s"
-            if alone
-            else "an executor of %s %s; another is started"
-        )
-        _log.warning(text, some_of(queues), how)
+        if is_quarantine:
+            _log.warning("%s", cause.describe(f"the separate executor for suspect events of {some_of(queues)}"))
+        else:
+            _log.warning("%s; another is started", cause.describe(f"an executor of {some_of(queues)}"))
 
 
 def duration(seconds: float) -> str:
@@ -297,7 +319,9 @@ def duration(seconds: float) -> str:
     return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:,.1f} s"
 
 
-def name(event: Delivery) -> str:
+def name(delivery: Delivery) -> str:
     """Returns the event's queue, its id and any name, as log lines show them."""
-    its_name = h.name_of(event.message.headers)
-    return f"{event.queue} {event.message.id}" + (f" ({safe(its_name)})" if its_name else "")
+    job_name = h.name_of(delivery.message.headers)
+    if job_name:
+        return f"{delivery.queue} {delivery.message.id} ({safe(job_name)})"
+    return f"{delivery.queue} {delivery.message.id}"

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.verdict import Ack, Bury, Reschedule, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
@@ -84,13 +84,13 @@ class OrphanReporter:
         self._tasks = BackgroundTasks()
         self._reported: dict[Mark, Detached] = {}
         self._reported_at = -math.inf
-        self._orphaned: list[str] = []  # not reported yet
+        self._orphaned: list[str] = []  # the digests of orphans that are not reported yet
         self._failing = False
 
     def received(self, orphans: list[InFlightEvent]) -> None:
         """Reports that these deliveries are orphans, in case this consumer loses them before it has their verdict."""
         if len(self._orphaned) < MAX_REMEMBERED:
-            self._orphaned += [_digest(mark_of(each.delivery), each.delivery.returns) for each in orphans]
+            self._orphaned += [_digest(mark_of(orphan.delivery), orphan.delivery.returns) for orphan in orphans]
         self.start()
 
     def start(self) -> None:
@@ -105,7 +105,11 @@ class OrphanReporter:
             await self._report(self._events())
 
     async def _keep_reporting(self) -> None:
-        while self._has_news(events := self._events()) or any(each.verdict is None for each in events.values()):
+        while True:
+            events = self._events()
+            is_any_running = any(event.verdict is None for event in events.values())
+            if not is_any_running and not self._has_news(events):
+                return
             await self._report(events)
             await asyncio.sleep(REPORT_INTERVAL)
 
@@ -118,11 +122,12 @@ class OrphanReporter:
 
     async def _report(self, events: dict[Mark, Detached]) -> None:
         """Reports the running events and the new verdicts, if anything has changed or a heartbeat is due."""
-        if not self._is_connected():  # only the reconnection tells whether the outcomes are void
+        if not self._is_connected():  # Only the reconnection tells whether the outcomes are stale.
             return
-        report, now = Report(orphaned=list(self._orphaned)), time.monotonic()
+        now = time.monotonic()
         if not self._has_news(events) and now < self._reported_at + HEARTBEAT_INTERVAL:
             return
+        report = Report(orphaned=list(self._orphaned))
         for mark, event in events.items():
             if event.verdict is None:
                 report.running.append(_digest(mark))
@@ -134,9 +139,13 @@ class OrphanReporter:
                 report.buried[_digest(mark)] = _without_texts(event.verdict.headers)
             else:
                 report.rescheduled[_digest(mark, event.returns + 1)] = _without_texts(event.verdict.headers)
-        if report == Report() or await self._publish(report):
-            self._reported, self._reported_at = events, now
-            del self._orphaned[: len(report.orphaned)]
+        if report != Report():
+            is_published = await self._publish(report)
+            if not is_published:
+                return
+        self._reported = events
+        self._reported_at = now
+        del self._orphaned[: len(report.orphaned)]
 
     async def _publish(self, report: Report) -> bool:
         try:
@@ -160,7 +169,7 @@ class Orphans:
         self._queues = queues
         self._tasks = BackgroundTasks()
         self._watching: asyncio.Task[None] | None = None
-        self._running: set[str] = set()  # reported since the last check
+        self._running: set[str] = set()  # the digests of events that were reported as running since the last check
         self._verdicts: OrderedDict[str, Verdict] = OrderedDict()
         self._orphaned: OrderedDict[str, None] = OrderedDict()
 
@@ -193,12 +202,16 @@ class Orphans:
     def _verdict(self, mark: Mark, returns: int) -> Verdict | None:
         """Returns the reported verdict for a delivery. That for an earlier delivery holds too if that one was an
         orphan, because then no consumer can have started the event since."""
-        earlier = [key for number in range(returns) if (key := _digest(mark, number)) in self._orphaned]
-        keys = (_digest(mark), _digest(mark, returns), *reversed(earlier))
-        return next((self._verdicts[key] for key in keys if key in self._verdicts), None)
+        earlier_keys = [_digest(mark, number) for number in range(returns)]
+        orphaned_keys = [key for key in earlier_keys if key in self._orphaned]
+        for key in (_digest(mark), _digest(mark, returns), *reversed(orphaned_keys)):
+            if key in self._verdicts:
+                return self._verdicts[key]
+        return None
 
     def _check(self, event: InFlightEvent, queue: QueueState) -> None:
-        mark, now = mark_of(event.delivery), time.monotonic()
+        mark = mark_of(event.delivery)
+        now = time.monotonic()
         verdict = self._verdict(mark, event.delivery.returns)
         if verdict is not None:
             del queue.recovery.undecided[event]
@@ -208,7 +221,7 @@ class Orphans:
         elif now - queue.recovery.undecided[event] >= LOST_AFTER:
             del queue.recovery.undecided[event]
             log.warning("%s counts as lost: no consumer has reported it for %g s", name(event.delivery), LOST_AFTER)
-            self._settlement.crashed(event, WITH_CONSUMER)
+            self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
 
     async def _follow(self) -> None:
         while True:

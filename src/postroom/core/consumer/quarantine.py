@@ -16,11 +16,12 @@ event, and starts it only after it has rescheduled the others with a short delay
 
 import asyncio
 import random
+from collections.abc import Sequence
 from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
-from postroom.base.policy.blame import BY_CONSUMER, blame
+from postroom.base.policy.blame import ExitCause, ExitKind, blame
 from postroom.core.history.attempt import CUT_OFF
 
 from .deliveries import Deliveries
@@ -55,53 +56,55 @@ class Quarantine:
         self._deliveries = deliveries
         self._settlement = deliveries.settlement
         self._timers = Timers()
-        self._unnoted: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
-        self._noting = False
+        self._unrecorded: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
+        self._is_recording = False
 
     # Which events are suspects
 
-    def died(self, executor: ExecutorProcess, how: str) -> list[QueueState]:
+    def died(self, executor: ExecutorProcess, cause: ExitCause) -> list[QueueState]:
         """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
-        requeues the rest locally. Returns the queues to feed. ``how`` completes the sentence "its executor …"."""
+        requeues the rest locally. Returns the queues to feed."""
         if executor.is_quarantine:
             self.executor = None
-        running = executor.workload.running()
-        seconds = {busy.event: busy.seconds for busy in executor.workload.busy()}
+        workload = executor.workload
+        running = workload.running()
+        run_times = {busy.event: busy.seconds for busy in workload.busy()}
         is_cut_off = executor.was_cut_off
+
         # Where starts are recorded, the worker decides itself whether an event that has started runs again.
-        queues = self._deliveries.queues
-        lost = [slot[0] for slot in running if not queues[slot[0].delivery.queue].recovery.isolates_suspects]
-        for event in lost:
-            innocent = event not in executor.workload.overdue and (executor.killed or executor.workload.overdue)
-            self._settlement.interrupted(
-                event, BY_CONSUMER if innocent else how, seconds.get(event), CUT_OFF if is_cut_off else ""
-            )
-        started = [slot for slot in running if slot[0] not in lost]
-        if started:
-            self.open()  # the events that were running will run again, alone
-        on_loop = {
-            event: event.delivery.queue for slot in running for event in slot if executor.workload.is_async(event)
-        }
-        # The events in ``lost`` count as running, because any of them may be the culprit.
-        guilty, groups = blame(
-            [] if is_cut_off else running, list(executor.workload.overdue - executor.stacks.blocked()), on_loop
-        )
-        groups.sort(key=executor.workload.overdue.isdisjoint)  # the likeliest culprits run first
-        guilty = [event for event in guilty if event not in lost]
-        groups = [group for group in groups if group[0] not in lost]
+        recorded = [slot[0] for slot in running if not self._isolates_suspects(slot[0])]
+        for event in recorded:
+            own_cause = _cause_for(event, executor, cause)
+            self._settlement.interrupted(event, own_cause, run_times.get(event), is_cut_off=is_cut_off)
+        other_slots = [slot for slot in running if slot[0] not in recorded]
+        if other_slots:
+            self.open()  # The events that were running will run again, alone.
+
+        # The recorded events take part in the blame, because any of them may be the culprit.
+        candidates = [] if is_cut_off else running
+        guilty, groups = _blame_in(executor, candidates)
+        guilty = [event for event in guilty if event not in recorded]
+        groups = [group for group in groups if group[0] not in recorded]
         for event in guilty:
-            self._settlement.crashed(event, how, seconds.get(event))
-        for slot in started:
-            why = CUT_OFF if is_cut_off else f"its executor {how}"
-            self._settlement.cut_short([event for event in slot if event not in guilty], why, seconds.get(slot[0]))
-        fed = [queue for group in reversed(groups) for queue in self._settlement.wait_again(group, alone=True)]
-        treated = {*guilty, *chain.from_iterable(groups)}
-        others = [
+            self._settlement.crashed(event, cause, run_times.get(event))
+        reason = CUT_OFF if is_cut_off else cause.describe()
+        for slot in other_slots:
+            unblamed = [event for event in slot if event not in guilty]
+            self._settlement.cut_short(unblamed, reason, run_times.get(slot[0]))
+
+        queues_to_feed: list[QueueState] = []
+        for group in reversed(groups):
+            queues_to_feed += self._settlement.wait_again(group, alone=True)
+        handled = {*guilty, *chain.from_iterable(groups)}
+        remaining = [
             event
-            for event in executor.workload.events.values()
-            if event not in treated and event.state is not InFlightState.SETTLED
+            for event in workload.events.values()
+            if event not in handled and event.state is not InFlightState.SETTLED
         ]
-        return fed + self._settlement.wait_again(others, executor.is_quarantine)
+        return queues_to_feed + self._settlement.wait_again(remaining, executor.is_quarantine)
+
+    def _isolates_suspects(self, event: InFlightEvent) -> bool:
+        return self._deliveries.queues[event.delivery.queue].recovery.isolates_suspects
 
     def arrived(self, event: InFlightEvent) -> None:
         """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
@@ -110,8 +113,8 @@ class Quarantine:
         if self._is_free():
             queue.expect_suspect()
             # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
-            then = partial(self._settlement.after_these, partial(self._keep, event, queue))
-            asyncio.get_running_loop().call_soon(then)
+            keep = partial(self._keep, event, queue)
+            asyncio.get_running_loop().call_soon(self._settlement.after_these, keep)
             return
         self.open()
         queue.suspects.arrived()
@@ -132,12 +135,11 @@ class Quarantine:
     def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
         queue.suspects.is_expected = False
         # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
-        if (
-            event.is_delivery_valid
-            and event.state is InFlightState.WAITING
-            and self._settlement.wait_again([event], alone=True)
-        ):
-            self._unnoted = event
+        if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
+            return
+        queues_to_feed = self._settlement.wait_again([event], alone=True)
+        if queues_to_feed:
+            self._unrecorded = event
             queue.feed()
 
     # Running them
@@ -152,28 +154,30 @@ class Quarantine:
         elif queues:
             self._timers.at("limits", LIMITS_INTERVAL, self.feed)
         executor = self.executor
-        if executor is None or not executor.accepts_events or executor.workload.events or self._noting:
+        if executor is None or not executor.accepts_events or executor.workload.events or self._is_recording:
             return
-        if queue is not None and queue.suspects.groups[0][0] is self._unnoted:
-            self._noting = True
-            self._settlement.tasks.start(self._note(self._unnoted))
-        elif queue is not None:
-            events = queue.suspects.groups.popleft()
-            queue.suspects.forget(events[0])
-            queue.gate.started_alone(events[0])
-            self._deliveries.log.runs_alone([event.delivery for event in events])
-            self._pool.run(executor, queue, events)
-        else:
+        if queue is None:
             self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
+            return
+        suspect = queue.suspects.groups[0][0]
+        if suspect is self._unrecorded:
+            self._is_recording = True
+            self._settlement.tasks.start(self._record_start(suspect))
+            return
+        events = queue.suspects.groups.popleft()
+        queue.suspects.forget(suspect)
+        queue.gate.started_alone(suspect)
+        self._deliveries.log.runs_alone([event.delivery for event in events])
+        self._pool.run(executor, queue, events)
 
     def _with_suspects(self) -> list[QueueState]:
         return [queue for queue in self._deliveries.active.with_suspects() if self._pool.serves(queue)]
 
-    async def _note(self, event: InFlightEvent) -> None:
+    async def _record_start(self, event: InFlightEvent) -> None:
         await self._settlement.note_alone(event)
-        self._noting = False
-        if self._unnoted is event:
-            self._unnoted = None
+        self._is_recording = False
+        if self._unrecorded is event:
+            self._unrecorded = None
         self.feed()
 
     def _has_room(self, queue: QueueState) -> bool:
@@ -191,6 +195,28 @@ class Quarantine:
             self._timers.at("open", delay, self.feed)
 
     def _dismiss(self) -> None:
-        awaited = any(queue.suspects.is_expected for queue in self._with_suspects())
-        if self.executor is not None and not self.executor.workload.events and not awaited:
+        expects_suspect = any(queue.suspects.is_expected for queue in self._with_suspects())
+        if self.executor is not None and not self.executor.workload.events and not expects_suspect:
             self.executor.end()
+
+
+def _cause_for(event: InFlightEvent, executor: ExecutorProcess, cause: ExitCause) -> ExitCause:
+    """Returns the cause as it concerns this event, which is innocent if the consumer had another reason to kill."""
+    overdue = executor.workload.overdue
+    if event in overdue:
+        return cause
+    if executor.killed or overdue:
+        return ExitCause(ExitKind.STOPPED_BY_CONSUMER)
+    return cause
+
+
+def _blame_in(
+    executor: ExecutorProcess, slots: Sequence[Sequence[InFlightEvent]]
+) -> tuple[list[InFlightEvent], list[list[InFlightEvent]]]:
+    """Returns the result of ``blame`` for these slots of a dead executor, with the likeliest culprits first."""
+    workload = executor.workload
+    on_loop = {event: event.delivery.queue for event in chain.from_iterable(slots) if workload.is_async(event)}
+    overdue = list(workload.overdue - executor.stacks.blocked())
+    guilty, groups = blame(slots, overdue, on_loop)
+    groups.sort(key=workload.overdue.isdisjoint)
+    return guilty, groups

@@ -1,5 +1,6 @@
 """Moves events that wait too long in a pool to another executor, or leaves them to another consumer."""
 
+import math
 import time
 from functools import partial
 from typing import Final
@@ -51,24 +52,31 @@ class Rebalancer:
         """Recalls the events that were sent ahead to an executor if they would wait there for over
         ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue."""
         total = self._size.bounds(queue).total
-        for executor, seconds in running.items():
+        for executor, run_times in running.items():
             slots = executor.workload.slots[queue.name]
-            ahead = executor.workload.load[queue.name] - slots
-            if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
-                mean = max(queue.timing.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
-                if mean * -(-ahead // slots) > MAX_WAIT_AHEAD:
-                    queue.timing.mean = mean  # so that they are not sent ahead again
-                    executor.send(Recall(queue.name))
+            sent_ahead = executor.workload.load[queue.name] - slots
+            if not sent_ahead or len(run_times) < slots:
+                continue
+            if not self._size.threads and slots >= total:
+                continue  # The events could run nowhere else, and no other queue needs their threads.
+            expected_run_time = queue.timing.mean or 0.0
+            shortest_run_time = min(run_times)
+            if shortest_run_time > MAX_WAIT_AHEAD:
+                expected_run_time = max(expected_run_time, shortest_run_time)
+            rounds = math.ceil(sent_ahead / slots)
+            if expected_run_time * rounds > MAX_WAIT_AHEAD:
+                queue.timing.mean = expected_run_time  # This keeps the events from being sent ahead again.
+                executor.send(Recall(queue.name))
 
     def _share_if_stalled(self, queue: QueueState, running: RunTimes) -> None:
         """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
-        everywhere = [seconds for run_times in running.values() for seconds in run_times]
-        stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
-        if stalled < prefetch.HELD_SECONDS:
+        all_run_times = [seconds for run_times in running.values() for seconds in run_times]
+        stalled_for = min(all_run_times) if len(all_run_times) >= queue.slots else 0.0
+        if stalled_for < prefetch.HELD_SECONDS:
             queue.timing.stall = prefetch.HELD_SECONDS
-        elif stalled > queue.timing.stall:
-            queue.timing.stall = stalled + prefetch.HELD_SECONDS
-            queue.timing.mean = max(queue.timing.mean or 0.0, stalled)
+        elif stalled_for > queue.timing.stall:
+            queue.timing.stall = stalled_for + prefetch.HELD_SECONDS
+            queue.timing.mean = max(queue.timing.mean or 0.0, stalled_for)
             self._deliveries.adapt(queue)
             self._deliveries.share(queue, partial(self._recall, queue))
 
@@ -85,7 +93,7 @@ class Rebalancer:
         if not is_waiting and not has_yielded:
             queue.timing.served_at = now
         elif now - max(queue.timing.served_at, queue.active_since) > interval:
-            queue.timing.served_at = now  # so the broker is asked once in each interval
+            queue.timing.served_at = now  # The broker is asked only once in each interval.
             self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
 
     def _recall(self, queue: QueueState) -> None:

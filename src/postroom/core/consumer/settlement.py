@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from postroom.base.policy import verdict as policy
-from postroom.base.policy.blame import BY_CONSUMER, REWOUND
-from postroom.base.policy.failures import Failures, Fate
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Unrecorded, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply, of_error
 from postroom.brokers.session import Delivery, Session
 from postroom.core.executor.protocol import Done, Failed
@@ -30,6 +30,7 @@ from .gates.gate import Gate
 from .hook_calls import HookCalls, Hooks
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .log import Log, duration, name
+from .outcome_log import CancelStage, OutcomeLog, cancellation_reason, fate_of
 from .queue_state import QueueState
 
 log = logging.getLogger("postroom")
@@ -39,10 +40,6 @@ REPLACED: Final = "it was replaced by a later event with the same key"
 SKIPPED: Final = "it was skipped, because an earlier event with the same key had not finished"
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
 STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
-_NO_EXCEPTIONS: Final = {
-    FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
-    FailureKind.RETRY: "Retry",
-}
 
 
 def current_moment() -> Moment:
@@ -66,6 +63,7 @@ class Settlement:
         self._in_flight = in_flight
         self._queues = queues
         self._log = log
+        self._outcomes = OutcomeLog(log, queues)
         self.moment = moment
         self.delayed_ticks = DelayedTicks()
         self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
@@ -77,43 +75,49 @@ class Settlement:
 
     def settle(self, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
         """Settles events of one queue according to the outcome that their executor reported."""
-        if not (events := self._without_void(events)):
+        events = self._without_stale(events)
+        if not events:
             return
-        if (steps := outcome.steps) is not None:
+        steps = outcome.steps
+        if steps is not None:
             delivery = events[0].delivery
             self._log.steps(delivery, steps, outcome.seconds, isinstance(outcome, Done))
             for caught in steps.caught:
-                self._note_failure(delivery, caught.error.type, str(caught.error), step=caught.step)
+                self._outcomes.count_failure(delivery, caught.error.type, str(caught.error), step=caught.step)
         if isinstance(outcome, Failed):
             for event in events:
                 self._failed(event, outcome)
-        elif steps is not None and steps.caught:  # the event is done, but it is no success
-            self._carry_out(events[0], Ack(), None if outcome.reply is None else Reply({}, outcome.reply))
+        elif steps is not None and steps.caught:  # The event is done, but it is no success.
+            reply = None if outcome.reply is None else Reply({}, outcome.reply)
+            self._carry_out(events[0], Ack(), reply)
         elif outcome.reply is None:
             self.consumed(events, outcome.seconds / len(events))
         else:
-            self._note_success(events, outcome.seconds)
+            self._outcomes.succeeded(events, outcome.seconds)
             for event in events:
                 self._carry_out(event, Ack(), Reply({}, outcome.reply))
 
     def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
-        if events := self._without_void(events):
-            self._note_success(events, seconds)
+        events = self._without_stale(events)
+        if events:
+            self._outcomes.succeeded(events, seconds)
             self._acknowledge(events)
 
-    def _without_void(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
+    def _without_stale(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
         """Returns the events whose outcome counts. The others began before the database was rewound: they are
         recorded as interrupted and run again, unless that settles them."""
         if not self._in_flight.rewound:
             return events
-        void = [event for event in events if event.is_outcome_stale]
-        for event in void:
+        cause = ExitCause(ExitKind.DATABASE_RESET)
+        stale = [event for event in events if event.is_outcome_stale]
+        for event in stale:
             if event.is_start_recorded:
-                self.interrupted(event, REWOUND)
+                self.interrupted(event, cause)
             else:
-                self.cut_short([event], f"its executor {REWOUND}")
-        for queue in self.wait_again([event for event in void if event.state is not InFlightState.SETTLED]):
+                self.cut_short([event], cause.describe())
+        unsettled = [event for event in stale if event.state is not InFlightState.SETTLED]
+        for queue in self.wait_again(unsettled):
             asyncio.get_running_loop().call_soon(queue.feed)
         return [event for event in events if not event.is_outcome_stale]
 
@@ -121,12 +125,12 @@ class Settlement:
         """Acknowledges events of one queue, and lets the next events of their keys run. An event whose delivery is
         invalid is acknowledged when it is redelivered."""
         gate = self._queues[events[0].delivery.queue].gate
-        held = [event.delivery for event in events if event.is_delivery_valid]
-        if held:
-            self._session.ack(held)
-            self._in_flight.acknowledged(held)
+        valid_deliveries = [event.delivery for event in events if event.is_delivery_valid]
+        if valid_deliveries:
+            self._session.ack(valid_deliveries)
+            self._in_flight.acknowledged(valid_deliveries)
         self._in_flight.left(events)
-        if len(held) < len(events):
+        if len(valid_deliveries) < len(events):
             for event in events:
                 if not event.is_delivery_valid:
                     self._keep(event, Ack())
@@ -137,108 +141,81 @@ class Settlement:
         """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
         unsubscribed. Settles cancelled ones, and forgets those whose delivery is invalid. With ``alone``, they will
         run in isolation. Returns the queues to feed."""
-        held: dict[str, list[InFlightEvent]] = {}
+        events_by_queue: dict[str, list[InFlightEvent]] = {}
         for event in events:
             if event.cancelled is not None:
                 self.cancelled(event, event.cancelled)
             elif event.is_delivery_valid:
-                held.setdefault(event.delivery.queue, []).append(event)
+                events_by_queue.setdefault(event.delivery.queue, []).append(event)
             else:
-                self._in_flight.release(event)  # the broker will redeliver it
-        fed = []
-        for queue_name, its in held.items():
+                self._in_flight.release(event)  # The broker will redeliver it.
+        queues_to_feed = []
+        for queue_name, queue_events in events_by_queue.items():
             queue = self._queues[queue_name]
-            if alone and len(its) == 1:  # half of a batch is not worth a run for each of its events
-                queue.suspects.remember(its[0])
+            if alone and len(queue_events) == 1:  # Half of a batch is not worth a run for each of its events.
+                queue.suspects.remember(queue_events[0])
             if queue.prefetch is None:
-                self.give_back(its)
+                self.give_back(queue_events)
                 continue
-            for event in its:
+            for event in queue_events:
                 event.state = InFlightState.WAITING
-            if alone:  # in isolation, before all others
-                queue.add_suspects(its)
+            if alone:  # Suspects run in isolation, before all other events.
+                queue.add_suspects(queue_events)
             else:
-                queue.waiting.put_back(its)
-            fed.append(queue)
-        return fed
+                queue.waiting.put_back(queue_events)
+            queues_to_feed.append(queue)
+        return queues_to_feed
 
     # Verdicts
 
     def cancelled(
-        self, event: InFlightEvent, cancelled: Cancelled, when: str = "", failed: Failed | None = None
+        self,
+        event: InFlightEvent,
+        cancelled: Cancelled,
+        stage: CancelStage = CancelStage.TAKEN_BACK,
+        failed: Failed | None = None,
     ) -> None:
-        """Drops or buries a cancelled event. ``when`` completes the sentence "it was cancelled", and ``failed`` is
-        the outcome of its worker, if there is one."""
-        reason = f"it was cancelled{when}"
+        """Drops or buries a cancelled event. ``failed`` is the outcome of its worker, if there is one."""
+        reason = cancellation_reason(stage, failed)
         headers = event.delivery.message.headers
-        burial = policy.buried(headers, reason, failed.traceback if failed else "", self.moment())
-        verdict = burial if cancelled.bury else Ack()
-        if isinstance(verdict, Bury):
-            self._log.verdict(event.delivery, verdict)
+        traceback = "" if failed is None else failed.traceback
+        burial = policy.buried(headers, reason, traceback, self.moment())
+        verdict: Verdict
+        if cancelled.bury:
+            verdict = burial
+            ending = Unrecorded.CANCELLED
+            self._log.verdict(event.delivery, burial)
         else:
+            verdict = Ack()
+            ending = Unrecorded.DISCARDED
             self._log.cancelled(event.delivery, reason)
-        if (event.is_start_recorded or h.CRASHES in headers) and self._is_unrecorded(event, failed):
-            verdict = policy.unrecorded(burial, Unrecorded.CANCELLED if cancelled.bury else Unrecorded.DISCARDED)
+        may_have_started = event.is_start_recorded or h.CRASHES in headers
+        if may_have_started and self._is_unrecorded(event, failed):
+            verdict = policy.unrecorded(burial, ending)
         self._carry_out(event, verdict, of_error("EventCancelled", reason))
 
     def _failed(self, event: InFlightEvent, failed: Failed) -> None:
-        delivery = event.delivery
         if event.cancelled is not None:
-            self.cancelled(event, event.cancelled, f" after {duration(failed.seconds)}", failed)
+            self.cancelled(event, event.cancelled, CancelStage.RUNNING, failed)
             return
-        verdict = policy.after_failure(delivery.message, failed, self.limits(event), self.moment())
-        if failed.kind is FailureKind.DROP:
-            self._log.dropped(delivery, failed.error, failed.seconds)
-        elif failed.kind is FailureKind.REPUBLISHED:
-            self._log.republished(delivery, failed.error, failed.traceback, failed.seconds)
-            if failed.traceback:
-                self._note_failure(delivery, failed.info.type or "Retry", failed.error, "retried")
-        elif failed.kind is FailureKind.EXPIRED:
-            self._log.expired(delivery, failed.error)
-            self._failures_of(delivery).expired(time.monotonic(), h.name_of(delivery.message.headers))
-        elif failed.kind is FailureKind.NEWER:
-            self._queues[delivery.queue].failures.newer(time.monotonic())
-            if isinstance(verdict, Reschedule):
-                self._log.needs_newer_code(delivery, failed.error, verdict.delay)
-            else:
-                self._log.verdict(delivery, verdict)
-        elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
-            self._log.retry_requested(delivery, verdict.delay, failed.error, failed.seconds)
-            if failed.max_attempts is None:
-                job = h.name_of(delivery.message.headers)
-                failures = self._queues[delivery.queue].failures
-                failures.retried(time.monotonic(), delivery.message.id, job, failed.error, verdict.delay)
-        else:
-            self._log_failure(delivery, failed, verdict)
+        verdict = policy.after_failure(event.delivery.message, failed, self.limits(event), self.moment())
+        self._outcomes.failed(event.delivery, failed, verdict)
         if isinstance(verdict, Bury) and self._is_unrecorded(event, failed):
             verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
 
-    def _log_failure(self, delivery: Delivery, failed: Failed, verdict: Verdict) -> None:
-        is_deliberate = failed.kind is FailureKind.BURY
-        traceback = "" if is_deliberate else failed.traceback
-        # The first word of a worker's own reason could pass for a type, so the history gets the burial's reason.
-        is_own_reason = failed.kind in (FailureKind.BURY, FailureKind.RETRY) and not failed.info.type
-        self._log.verdict(delivery, verdict, failed.seconds, traceback, "" if is_own_reason else failed.error)
-        if isinstance(verdict, Ack):
-            self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
-        if not is_deliberate:
-            raised = failed.info.type if failed.steps is None else failed.steps.error_type or failed.info.type
-            kind = _NO_EXCEPTIONS.get(failed.kind) or raised or "NeedsNewerCode"
-            self._note_failure(delivery, kind, failed.error, _fate(verdict), step=failed.step)
-
-    def crashed(self, event: InFlightEvent, how: str, seconds: float | None = None) -> None:
-        """Retries or buries an event that killed its executor, or settles it as cancelled if it was. ``how``
-        completes the sentence "its executor …"."""
+    def crashed(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
+        """Retries or buries an event that killed its executor, or settles it as cancelled if it was."""
         if event.cancelled is not None:
-            self.cancelled(event, event.cancelled, ", and its process was killed, because it did not end")
+            self.cancelled(event, event.cancelled, CancelStage.KILLED)
             return
-        verdict = policy.after_crash(event.delivery.message, how, self.limits(event), self.moment())
-        self._note_failure(event.delivery, f"a crash: its executor {how}", "", _fate(verdict))
-        if isinstance(verdict, Reschedule) and self._is_unrecorded(event):  # its worker decides whether it runs again
-            self.cut_short([event], f"its executor {how}", seconds)
+        verdict = policy.after_crash(event.delivery.message, cause, self.limits(event), self.moment())
+        error = cause.describe()
+        self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", fate_of(verdict))
+        if isinstance(verdict, Reschedule) and self._is_unrecorded(event):
+            self.cut_short([event], error, seconds)  # Its worker decides whether it runs again.
         else:
-            self._log.verdict(event.delivery, verdict, seconds, error=f"its executor {how}")
+            self._log.verdict(event.delivery, verdict, seconds, error=error)
         if isinstance(verdict, Bury) and self._is_unrecorded(event):
             verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
@@ -251,25 +228,30 @@ class Settlement:
         """Carries out the verdict of the consumer that had the event before, and has logged its outcome."""
         self._carry_out(event, verdict)
 
-    def cut_short(self, events: Sequence[InFlightEvent], why: str, seconds: float | None = None) -> None:
+    def cut_short(self, events: Sequence[InFlightEvent], reason: str, seconds: float | None = None) -> None:
         """Records in the history that events of one queue were interrupted, except cancelled ones. It settles
         none."""
-        if uncancelled := [event.delivery for event in events if event.cancelled is None]:
-            self._log.interrupted(uncancelled, why, seconds)
+        uncancelled = [event.delivery for event in events if event.cancelled is None]
+        if uncancelled:
+            self._log.interrupted(uncancelled, reason, seconds)
 
-    def interrupted(self, event: InFlightEvent, how: str, seconds: float | None = None, why: str = "") -> None:
+    def interrupted(
+        self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None, *, is_cut_off: bool = False
+    ) -> None:
         """Counts a crash for an event whose start was recorded, and settles it if it was cancelled or has
         reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its worker learns of the crash at once.
-        ``how`` completes the sentence "its executor …", and ``why`` replaces that sentence in the history."""
+        With ``is_cut_off``, the history names the shutdown instead of the ``cause``."""
         message = event.delivery.message
         crashes = h.number(message.headers, h.CRASHES) + 1
         if event.cancelled is not None or crashes >= self.limits(event).max_crashes:
-            self.crashed(event, how, seconds)
+            self.crashed(event, cause, seconds)
             return
-        self.cut_short([event], why or f"its executor {how}", seconds)
-        log.warning("%s was interrupted: its executor %s", name(event.delivery), how)
-        self._note_failure(event.delivery, f"a crash: its executor {how}")
-        message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: f"its executor {how}"}
+        error = cause.describe()
+        reason = CUT_OFF if is_cut_off else error
+        self.cut_short([event], reason, seconds)
+        log.warning("%s was interrupted: %s", name(event.delivery), error)
+        self._outcomes.count_failure(event.delivery, f"a crash: {error}")
+        message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
 
     def given_back(self, events: Sequence[InFlightEvent], alone: bool) -> list[QueueState]:
         """Does what ``wait_again`` does, for events that an executor has given back. Those that a shutdown has
@@ -278,14 +260,14 @@ class Settlement:
             if event.cut_off_after is None:
                 continue
             if event.is_start_recorded:
-                self.interrupted(event, BY_CONSUMER, event.cut_off_after, CUT_OFF)
+                self.interrupted(event, ExitCause(ExitKind.STOPPED_BY_CONSUMER), event.cut_off_after, is_cut_off=True)
             else:
                 self.cut_short([event], CUT_OFF, event.cut_off_after)
         return self.wait_again([event for event in events if event.state is not InFlightState.SETTLED], alone)
 
-    def too_large(self, event: InFlightEvent, most: int) -> None:
+    def too_large(self, event: InFlightEvent, max_bytes: int) -> None:
         """Buries an event that exceeds its queue's ``max_bytes``."""
-        verdict = policy.too_large(event.delivery.message, most, self.moment())
+        verdict = policy.too_large(event.delivery.message, max_bytes, self.moment())
         self._log.verdict(event.delivery, verdict)
         self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
 
@@ -293,20 +275,21 @@ class Settlement:
         """Buries an event whose burial was postponed, without running it again."""
         self._carry_out(event, policy.burial_resumed(event.delivery.message.headers))
 
-    def needs_newer_code(self, event: InFlightEvent, why: str) -> None:
+    def needs_newer_code(self, event: InFlightEvent, reason: str) -> None:
         """Postpones an event that only newer code can read, as if an executor had found that out."""
-        self._failed(
-            event, Failed(FailureKind.NEWER, ErrorInfo("", why), "", 0.0, 0.0, queue=event.delivery.queue, places=[])
-        )
+        error = ErrorInfo("", reason)
+        failed = Failed(FailureKind.NEWER, error, "", 0.0, 0.0, queue=event.delivery.queue, places=[])
+        self._failed(event, failed)
 
-    def replaced(self, event: InFlightEvent, kept: str) -> None:
-        """Drops an event that ``unique_by`` has found to be a duplicate. ``kept`` is the id of the event that does
+    def replaced(self, event: InFlightEvent, kept_id: str) -> None:
+        """Drops an event that ``unique_by`` has found to be a duplicate. ``kept_id`` is the id of the event that does
         its work, if that is known."""
         rules = self._queues[event.delivery.queue].declaration.keys
         uniqueness = None if rules is None else rules.uniqueness_of(event.delivery.message.headers)
-        reason = SKIPPED if uniqueness is not None and uniqueness.keep == "first" else REPLACED
-        if kept:
-            reason += f": {kept}"
+        keeps_first = uniqueness is not None and uniqueness.keep == "first"
+        reason = SKIPPED if keeps_first else REPLACED
+        if kept_id:
+            reason += f": {kept_id}"
         self._log.replaced(event.delivery, reason)
         self._drop_unstarted(event, reason)
 
@@ -320,7 +303,8 @@ class Settlement:
         headers = event.delivery.message.headers
         verdict: Verdict = Ack()
         if self._hooks.stores_endings(event.delivery.queue, headers):
-            verdict = policy.unrecorded(policy.buried(headers, reason, "", self.moment()), Unrecorded.REPLACED)
+            burial = policy.buried(headers, reason, "", self.moment())
+            verdict = policy.unrecorded(burial, Unrecorded.REPLACED)
         self._carry_out(event, verdict)
 
     def give_id(self, event: InFlightEvent) -> None:
@@ -336,7 +320,8 @@ class Settlement:
         """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
         self.expect_back(delay)
         headers = event.delivery.message.headers
-        self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=h.number(headers, h.PUT_OFF) + 1), delay))
+        postponements = h.number(headers, h.PUT_OFF) + 1
+        self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=postponements), delay))
 
     def expect_back(self, delay: float) -> None:
         """Extends ``postponed_until`` to ``delay`` seconds from now, so that ``--until-empty`` waits for a postponed
@@ -346,26 +331,27 @@ class Settlement:
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
         """Returns unstarted events to the broker. A suspect that need not keep its place is marked, so that any
         consumer isolates it. An event whose start may have been recorded is replaced by a copy."""
-        plain = []
+        unchanged = []
         for event in events:
             queue = self._queues[event.delivery.queue]
             queue.gate.returned(event)
-            if event.is_start_recorded:  # a copy has no record of a start
+            if event.is_start_recorded:  # A copy has no record of a start.
                 self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
             elif queue.recovery.must_mark(event):
                 self.mark_suspect(event)
             else:
-                plain.append(event)
-        if plain:
-            for event in plain:
+                unchanged.append(event)
+        if unchanged:
+            for event in unchanged:
                 self._in_flight.returned(event.delivery)
-            self._in_flight.left(plain)
-            self._session.give_back([event.delivery for event in plain])
+            self._in_flight.left(unchanged)
+            self._session.give_back([event.delivery for event in unchanged])
 
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
         """Marks the event as settled, and acknowledges, reschedules or buries it as the verdict says. If the event is
         a request, sends ``reply`` first."""
-        event.state, event.verdict = InFlightState.SETTLED, verdict
+        event.state = InFlightState.SETTLED
+        event.verdict = verdict
         if reply is not None and h.REPLY_TO in event.delivery.message.headers:
             self.tasks.start(self._answer(event, verdict, reply))
         else:
@@ -383,7 +369,7 @@ class Settlement:
     def resume(self, event: InFlightEvent) -> None:
         """Carries out the event's stored verdict, or keeps it for the redelivery if the delivery is invalid."""
         verdict = event.verdict
-        if verdict is None:  # it was redelivered during ``_record_ending``
+        if verdict is None:  # The event was redelivered during ``_record_ending``.
             return
         if not event.is_delivery_valid:
             self._keep(event, verdict)
@@ -413,23 +399,26 @@ class Settlement:
         If storing raises, buries the event without its headers, and if that raises too, returns it to the broker
         after a delay."""
         delivery = event.delivery
-        if isinstance(verdict, Bury) and (problem := await self._hooks.before_burial(delivery, verdict.headers)):
-            if event.delivery is delivery:  # otherwise its redelivery is being buried
-                self._postpone_burial(event, verdict, problem)
-            return
+        if isinstance(verdict, Bury):
+            problem = await self._hooks.before_burial(delivery, verdict.headers)
+            if problem:
+                if event.delivery is delivery:  # Otherwise its redelivery is being buried.
+                    self._postpone_burial(event, verdict, problem)
+                return
         try:
-            replaced = await self._replaced(delivery, self._with_due_time(event, verdict))
+            is_stored = await self._store(delivery, self._with_due_time(event, verdict))
         except Exception as error:
             log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
             reason = f"it could not be put back: {type(error).__name__}: {error}"
-            was_buried, verdict = isinstance(verdict, Bury), policy.buried({}, reason, "", self.moment())
+            hooks_have_run = isinstance(verdict, Bury)
+            verdict = policy.buried({}, reason, "", self.moment())
             self._log.verdict(delivery, verdict)
             try:
                 # The hooks need the event's own headers, which say who waits for it.
                 headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
-                if not was_buried and (problem := await self._hooks.before_burial(delivery, headers)):
-                    raise PostroomError(f"its burial cannot be recorded: {problem}")
-                replaced = await self._replaced(delivery, verdict)
+                if not hooks_have_run:
+                    await self._require_burial_record(delivery, headers)
+                is_stored = await self._store(delivery, verdict)
             except Exception:
                 log.exception(
                     "%s cannot be buried either: it returns to its queue in %g s", name(delivery), GIVE_BACK_DELAY
@@ -438,15 +427,21 @@ class Settlement:
                 if event.is_delivery_valid and event.delivery is delivery:
                     self.give_back([event])
                 return
-        if not replaced:
+        if not is_stored:
             self._keep(event, verdict)
             return
         self._in_flight.acknowledged([event.delivery])
         self._in_flight.forget(event)
         gate = self._gate_of(event)
-        if isinstance(verdict, Reschedule):  # its followers must wait for the retry, which any consumer may run
+        if isinstance(verdict, Reschedule):  # Its followers must wait for the retry, which any consumer may run.
             self.give_back(gate.withdraw_followers(event))
         gate.finished([event])
+
+    async def _require_burial_record(self, delivery: Delivery, headers: Headers) -> None:
+        """Calls the hooks of a burial, and raises PostroomError if they cannot record it."""
+        problem = await self._hooks.before_burial(delivery, headers)
+        if problem:
+            raise PostroomError(f"its burial cannot be recorded: {problem}")
 
     def _with_due_time(self, event: InFlightEvent, verdict: Reschedule | Bury) -> Reschedule | Bury:
         """Adds the time of a retry in place to the verdict's headers, so that any consumer can find it."""
@@ -454,7 +449,7 @@ class Settlement:
             return verdict
         return Reschedule(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
 
-    async def _replaced(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
+    async def _store(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
         if isinstance(verdict, Reschedule):
             if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
                 delivery.is_unstarted = True
@@ -468,11 +463,12 @@ class Settlement:
         later = policy.burial_postponed(verdict, self.moment().now)
         text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
         log.error(text, name(event.delivery), duration(later.delay), problem)
-        self._note_failure(event.delivery, "a burial that cannot be recorded")
+        self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")
         self._carry_out(event, later)
 
     def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
-        event.state, event.verdict = InFlightState.SETTLED, verdict
+        event.state = InFlightState.SETTLED
+        event.verdict = verdict
         self._in_flight.remember(event)
 
     # Background tasks
@@ -507,8 +503,11 @@ class Settlement:
         await self.tasks.wait(seconds - STORING_TIME)
         self._hooks.stop_waiting()
         deadline = time.monotonic() + STORING_TIME
-        while self.tasks.running and (left := deadline - time.monotonic()) > 0:  # a burial may start another task
-            await self.tasks.wait(left)
+        while self.tasks.running:  # A burial may start another task.
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                return
+            await self.tasks.wait(remaining)
 
     def _gate_of(self, event: InFlightEvent) -> Gate:
         return self._queues[event.delivery.queue].gate
@@ -516,39 +515,18 @@ class Settlement:
     def limits(self, event: InFlightEvent) -> Limits:
         declared = self._queues[event.delivery.queue].declaration
         gate = self._gate_of(event)
-        max_attempts, backoff = declared.max_attempts, declared.backoff
-        if declared.jobs and (job := declared.jobs.get(h.name_of(event.delivery.message.headers))) is not None:
-            max_attempts, backoff = job.max_attempts, job.backoff
+        max_attempts = declared.max_attempts
+        backoff = declared.backoff
+        if declared.jobs:
+            job = declared.jobs.get(h.name_of(event.delivery.message.headers))
+            if job is not None:
+                max_attempts = job.max_attempts
+                backoff = job.backoff
         return Limits(
-            max_attempts,
-            backoff,
-            declared.max_crashes,
-            gate.keeps_place(event),
-            declared.policy.handles_last_crash,
-            gate.stores_retries,
+            max_attempts=max_attempts,
+            backoff=backoff,
+            max_crashes=declared.max_crashes,
+            in_place=gate.keeps_place(event),
+            handles_last_crash=declared.policy.handles_last_crash,
+            in_lines=gate.stores_retries,
         )
-
-    def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
-        self._log.consumed([event.delivery for event in events], seconds)
-        failures = self._failures_of(events[0].delivery)
-        failures.consumed(time.monotonic(), len(events))
-        if failures.has_retries:
-            failures.end_retries({h.name_of(event.delivery.message.headers) for event in events})
-
-    def _note_failure(
-        self, delivery: Delivery, error: str, message: str = "", fate: Fate = "", step: str = ""
-    ) -> None:
-        if its_name := h.name_of(delivery.message.headers):
-            error += f" in {its_name}"
-        self._failures_of(delivery).failed(
-            time.monotonic(), delivery.message.id, error, message, fate, its_name, step
-        )
-
-    def _failures_of(self, delivery: Delivery) -> Failures:
-        """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""
-        failures = self._log.metrics.failures[delivery.queue] = self._queues[delivery.queue].failures
-        return failures
-
-
-def _fate(verdict: Verdict) -> Fate:
-    return "buried" if isinstance(verdict, Bury) else "retried" if isinstance(verdict, Reschedule) else ""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from postroom import Retry
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession, copied
@@ -201,7 +202,7 @@ class WatchedConsumer(InlineConsumer):
         executor.dies_with_parent = True
         if executor.wait() != 0 or not self.outcomes:
             self.outcomes.clear()
-            self._loop.call_soon(self.settlement.crashed, *events, "was killed")
+            self._loop.call_soon(self.settlement.crashed, *events, ExitCause(ExitKind.SIMULATED))
         for _, outcome, _ in self.outcomes:
             if isinstance(outcome, Failed):
                 self.world.journal.note(f"ends with {outcome.kind}: {outcome.error}")

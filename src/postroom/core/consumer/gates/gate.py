@@ -54,7 +54,7 @@ class Gate:
     """Whether the broker must learn of every change of the prefetch, however small."""
 
     def __init__(self, queue: GatedQueue, on_turn: Callable[[InFlightEvent], None]) -> None:
-        self.demand: KeyDemand | None = None  # of the subscription
+        self.demand: KeyDemand | None = None  # what the subscription has last asked of the broker
         self._queue = queue
         self._on_turn = on_turn
 
@@ -91,9 +91,9 @@ class Gate:
         declared = self._queue.declaration
         if declared.kind.is_batch:
             most = declared.batch_size
-            due = waiting.since + declared.batch_seconds - time.monotonic()
-            if len(waiting) < most and due > 0:
-                return [], due
+            due_in = waiting.since + declared.batch_seconds - time.monotonic()
+            if len(waiting) < most and due_in > 0:
+                return [], due_in
         return waiting.take(most), None
 
     def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:

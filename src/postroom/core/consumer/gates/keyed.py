@@ -58,7 +58,7 @@ class KeyedGate(Gate):
         else:
             self._limits.change(throttle)
         self.delays_starts = self._order is not None or throttle is not None
-        self.sends_ahead = throttle is None  # what is sent ahead would count as running
+        self.sends_ahead = throttle is None  # Events that are sent ahead would count as running.
         self.has_rate = throttle is not None and throttle.interval > 0
 
     def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
@@ -96,7 +96,7 @@ class KeyedGate(Gate):
     def has_room_for(self, suspects: Sequence[InFlightEvent], with_executors: Iterable[InFlightEvent]) -> bool:
         if self._limits is None:
             return True
-        (suspect,) = suspects  # a queue with limits has no batches
+        (suspect,) = suspects  # A queue with limits has no batches.
         return self._limits.has_room(suspect, with_executors)
 
     def started_alone(self, suspect: InFlightEvent) -> None:
@@ -130,7 +130,9 @@ class KeyedGate(Gate):
 
     def withdraw_followers(self, event: InFlightEvent) -> list[InFlightEvent]:
         order = self._order_of(event)
-        return [] if order is None else order.withdraw([], lambda leader: leader is event)
+        if order is None:
+            return []
+        return order.withdraw([], lambda leader: leader is event)
 
     def finished(self, events: Iterable[InFlightEvent]) -> None:
         if self._order is not None:
@@ -177,8 +179,10 @@ class KeyedGate(Gate):
         if queue.declaration.prefetch is not None:
             return KeyDemand(rules, queue.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.followers(queue.timing.mean)
-        known = 0 if self.demand is None else self.demand.followers
-        return KeyDemand(rules, queue.slots, known if known // 2 < followers < 2 * known else followers)
+        announced = 0 if self.demand is None else self.demand.followers
+        if announced // 2 < followers < 2 * announced:  # A small change is not worth a request to the broker.
+            followers = announced
+        return KeyDemand(rules, queue.slots, followers)
 
     # Reports
 
@@ -203,7 +207,9 @@ class KeyedGate(Gate):
             return KeyShare(backlog.busiest[0].key, backlog.busiest[0].waiting, backlog.waiting)
         if self._limits is not None:
             return busiest(self._limits.by_key(self._queue.waiting))
-        return None if self._order is None else busiest(self._order.by_key())
+        if self._order is not None:
+            return busiest(self._order.by_key())
+        return None
 
 
 class BrokerLines(KeyedGate):
@@ -222,15 +228,17 @@ class BrokerLines(KeyedGate):
 
     def prefetch(self, undecided: int) -> int:
         queue = self._queue
-        # What waits here is ahead of other tenants and priorities, and would use up a rate before it starts.
-        ahead = 0 if self.has_rate else min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.slots))
+        # Events that wait here are ahead of other tenants and priorities, and would use up a rate before they start.
+        if self.has_rate:
+            return queue.slots + undecided
+        ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.slots))
         return queue.slots + ahead + undecided
 
     def must_announce(self, demand: KeyDemand) -> bool:
         return demand != self.demand
 
     def may_have_surplus(self, wanted: int, had: int) -> bool:
-        return wanted <= had // 2  # followers exceed the prefetch anyway
+        return wanted <= had // 2  # Followers exceed the prefetch anyway.
 
 
 class LocalKeys(KeyedGate):

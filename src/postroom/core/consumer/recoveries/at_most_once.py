@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.wire import headers as h
@@ -53,7 +53,7 @@ class AtMostOnce(Recovery):
         self._queue = queue
         self._shared = shared
         self._settlement = shared.settlement
-        self._note_seconds = 0.0  # that the broker takes to record a start, on average
+        self._recording_seconds = 0.0  # the mean time that the broker takes to record a start
 
     # Arrivals
 
@@ -70,8 +70,8 @@ class AtMostOnce(Recovery):
         started = set(await shared.session.started([event.delivery for event in events]))
         orphans = []
         for event in events:
-            if not event.is_delivery_valid or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
-                continue
+            if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
+                continue  # The event was lost or cancelled meanwhile.
             if self._queue.prefetch is None:
                 self._settlement.give_back([event])
             elif event.delivery not in started:
@@ -79,7 +79,7 @@ class AtMostOnce(Recovery):
             elif shared.has_peers:
                 orphans.append(event)
             else:
-                self._settlement.crashed(event, WITH_CONSUMER)
+                self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
         if orphans:
             shared.orphans.add(orphans, self._queue)
             shared.reporter.received(orphans)
@@ -100,7 +100,7 @@ class AtMostOnce(Recovery):
     # Starts
 
     def events_ahead(self, slots: int) -> int:
-        return prefetch.recorded_ahead(self._queue.timing.mean, slots, self._note_seconds)
+        return prefetch.recorded_ahead(self._queue.timing.mean, slots, self._recording_seconds)
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
         """Calls ``not_sent`` instead if the recording fails, or the executor is stopping by then."""
@@ -113,8 +113,9 @@ class AtMostOnce(Recovery):
     ) -> None:
         began = time.monotonic()
         is_recorded = executor.status is None and await self.record_starts(events)
-        self._note_seconds += (time.monotonic() - began - self._note_seconds) / 10
-        if executor.status is not None:  # its events have been taken back
+        seconds = time.monotonic() - began
+        self._recording_seconds += (seconds - self._recording_seconds) / 10
+        if executor.status is not None:  # The executor has died, and its events have been taken back.
             return
         if is_recorded and not executor.stopping:
             executor.send(work)
@@ -126,7 +127,8 @@ class AtMostOnce(Recovery):
         for event in events:
             event.is_start_recorded = True
         deliveries = [event.delivery for event in events]
-        if all(event.is_delivery_valid for event in events) and await self._shared.session.note_starts(deliveries):
+        are_valid = all(event.is_delivery_valid for event in events)
+        if are_valid and await self._shared.session.note_starts(deliveries):
             return True
         await asyncio.sleep(NOTE_RETRY_DELAY)
         return False

@@ -3,7 +3,7 @@
 from typing import Final
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.wire import headers as h
 from postroom.core.consumer.in_flight import InFlight, InFlightEvent
 from postroom.core.consumer.queue_state import QueueState
@@ -32,17 +32,19 @@ class Isolation(Recovery):
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
         is_blameless = queue.after_outage or queue.outlasts
         returns = 0 if is_blameless else self._in_flight.returns_by_others(event.delivery)
-        if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
-            self._settlement.crashed(event, WITH_CONSUMER)
+        # ``Settlement.note_alone`` writes this header just before a suspect starts in isolation.
+        has_started_alone = 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns
+        if returns > 0 and has_started_alone:
+            self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
         elif is_suspect:
             queue.run_alone(event)
         elif returns < SUSPECT_RETURNS:
             return False
-        elif not queue.gate.keeps_place(event):  # otherwise a marked copy would lose its position
+        elif not queue.gate.keeps_place(event):  # A marked copy would lose the position of an ordered event.
             self._settlement.mark_suspect(event)
         elif queue.gate.stores_retries or h.HELD not in headers:
             queue.run_alone(event)
-        else:  # it was held for a retry, which explains its redeliveries
+        else:  # The event was held for a retry, which explains its redeliveries.
             return False
         return True
 

@@ -87,8 +87,8 @@ class AdaptiveSize(PoolSize):
     def ceiling(self, queue: QueueDeclaration) -> Bounds:
         if not is_elastic(queue):
             return declared_bounds(queue, queue.processes or 1)
-        each = min(CEILING, queue.recycle_events or CEILING) if queue.thread_safe else 1
-        return Bounds(self._cores, each, CEILING)
+        per_executor = min(CEILING, queue.recycle_events or CEILING) if queue.thread_safe else 1
+        return Bounds(self._cores, per_executor, CEILING)
 
     def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
         return Bottleneck.STARTING if is_elastic(queue) else Bottleneck.DECLARED
@@ -118,10 +118,10 @@ class AdaptiveSize(PoolSize):
     def bounds(self, queue: QueueState) -> Bounds:
         profile = self._profile(queue.name)
         ceiling = profile.ceiling
-        each = 1 if profile.company >= Company.ALONE else ceiling.each
+        per_executor = 1 if profile.company >= Company.ALONE else ceiling.per_executor
         if not profile.adapts:
-            return Bounds(ceiling.executors, each, ceiling.total)
-        return Bounds(ceiling.executors, each, min(profile.cap[0], profile.rule.slots(time.monotonic())))
+            return Bounds(ceiling.executors, per_executor, ceiling.total)
+        return Bounds(ceiling.executors, per_executor, min(profile.cap[0], profile.rule.slots(time.monotonic())))
 
     def held(self, queue: QueueState) -> int:
         profile = self._profiles.get(queue.name)
@@ -189,7 +189,7 @@ class AdaptiveSize(PoolSize):
     def _place_in(self, load: ExecutorLoad, profile: QueueProfile) -> Place:
         """Returns a place that is preferred if the GIL has room, then if the executor is in use, so that others stay
         empty, and then if it is little used."""
-        free: float = max(0, profile.ceiling.each - load.slots.get(profile.queue.name, 0))
+        free: float = max(0, profile.ceiling.per_executor - load.slots.get(profile.queue.name, 0))
         by_cpu = load.room_by_cpu(profile)
         if not profile.is_exempt:
             least = 0 if profile.held else 1
@@ -346,8 +346,8 @@ class AdaptiveSize(PoolSize):
         if profile.company >= Company.ALONE:
             return [*caps, (self.processes, Bottleneck.MEMORY)] if self._lacks_memory else caps
         processes = min(self.processes, self._cores) if self._lacks_memory else self._cores
-        each = max(1, int(BUSY_SHARE / profile.cpu + 1e-6)) if profile.cpu > 1 / CEILING / 2 else CEILING
-        caps.append((each * processes, Bottleneck.CORES if processes == self._cores else Bottleneck.MEMORY))
+        per_executor = max(1, int(BUSY_SHARE / profile.cpu + 1e-6)) if profile.cpu > 1 / CEILING / 2 else CEILING
+        caps.append((per_executor * processes, Bottleneck.CORES if processes == self._cores else Bottleneck.MEMORY))
         connections = min((load.capacity(profile) for load in self._loads.values()), default=math.inf)
         if connections < math.inf:
             caps.append((int(connections) * processes, Bottleneck.CONNECTION_POOL))
@@ -462,7 +462,8 @@ class AdaptiveSize(PoolSize):
             expected = max(profile.held, charge.exempt) + math.ceil(free / queues)
             expected = max(1, expected, charge.exempt + int(budget.fair_share(charge.cost, queues)))
             if expected < slots:
-                slots, bottleneck = expected, budget.bottleneck
+                slots = expected
+                bottleneck = budget.bottleneck
         return slots, bottleneck
 
 

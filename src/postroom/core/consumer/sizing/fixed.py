@@ -47,14 +47,14 @@ class FixedSize(PoolSize):
             return Bounds(declared.executors, self._capacity, self._capacity * declared.executors)
         if is_open:
             # Each executor has one instance of a class, which need not be thread-safe.
-            each = self.threads if queue.kind == HandlerKind.FUNCTION else 1
-            total = each * self.processes
+            per_executor = self.threads if queue.kind == HandlerKind.FUNCTION else 1
+            total = per_executor * self.processes
         else:
-            each = declared.each
-            total = each * (queue.processes or 1)
+            per_executor = declared.per_executor
+            total = per_executor * (queue.processes or 1)
         # A recycled executor lives until its events are done, so each of them would otherwise cost a process.
-        each = min(each, self.threads, queue.recycle_events or each)
-        return Bounds(min(total, self.processes), each, min(total, each * self.processes))
+        per_executor = min(per_executor, self.threads, queue.recycle_events or per_executor)
+        return Bounds(min(total, self.processes), per_executor, min(total, per_executor * self.processes))
 
     def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
         return Bottleneck.POOL if self._leaves_open(queue) else Bottleneck.DECLARED

@@ -166,7 +166,7 @@ class QueueProfile:
         cpu_seconds = seconds * self._cpu_seconds / self._elapsed if self._elapsed else 0.0  # of one job
         if not self.has_ended:  # the first one may have most of its work before it
             cpu_seconds = seconds * self.cpu
-        declares_threads = not self.adapts and self.ceiling.each > 1
+        declares_threads = not self.adapts and self.ceiling.per_executor > 1
         if is_exclusive:
             self.company = Company.EXCLUSIVE
         elif computes and cpu_seconds >= LONG_COMPUTATION:

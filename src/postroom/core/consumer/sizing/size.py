@@ -20,11 +20,11 @@ log = logging.getLogger("postroom")
 
 
 class Bounds(Struct, frozen=True):
-    """How many events of a queue may run at a time: ``each`` in one executor, and ``total`` in the pool. It runs in
-    at most ``executors`` of them. A batch counts as one event."""
+    """How many events of a queue may run at a time: ``per_executor`` in one executor, and ``total`` in the pool. It
+    runs in at most ``executors`` of them. A batch counts as one event."""
 
     executors: int
-    each: int
+    per_executor: int
     total: int
 
 
@@ -79,8 +79,10 @@ class PoolSize(ABC):
     def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.
         Only the kinds of workers that use that pool count."""
-        threads = sum(self.ceiling(queue).each for queue in queues if pool.for_plain and not queue.kind.is_async)
-        tasks = sum(self.ceiling(queue).each for queue in queues if pool.for_async and queue.kind.is_async)
+        threads = sum(
+            self.ceiling(queue).per_executor for queue in queues if pool.for_plain and not queue.kind.is_async
+        )
+        tasks = sum(self.ceiling(queue).per_executor for queue in queues if pool.for_async and queue.kind.is_async)
         return min(threads, self.threads or threads) + tasks
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
@@ -128,8 +130,8 @@ class PoolSize(ABC):
 
     def places(self, queue: QueueState) -> list[Place]:
         """Returns the executors that accept events of the queue."""
-        each = self._ceilings[queue.name].each
-        return [spread(executor, queue, each) for executor in self._members if executor.accepts_events]
+        per_executor = self._ceilings[queue.name].per_executor
+        return [spread(executor, queue, per_executor) for executor in self._members if executor.accepts_events]
 
     def is_exclusive(self, queue: QueueState) -> bool:
         """Returns whether the queue's events never share their executor with another, although it has threads."""
@@ -173,9 +175,9 @@ class PoolSize(ABC):
 
 def declared_bounds(queue: QueueDeclaration, processes: int) -> Bounds:
     """Returns the bounds that the queue declares, within so many processes."""
-    each = queue.concurrency or 1
+    per_executor = queue.concurrency or 1
     executors = min(queue.processes or 1, processes)
-    return Bounds(executors, each, each * executors)
+    return Bounds(executors, per_executor, per_executor * executors)
 
 
 def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> Place:

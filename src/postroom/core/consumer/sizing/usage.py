@@ -93,7 +93,8 @@ class UsageMeter:
         bytes that the children of one event of each queue use."""
         workload = self._executor.workload
         on_loop = sum(len(events) for events in running.values() if events[0].queue.kind.is_async)
-        previous, self._times = self._times, {}
+        previous = self._times
+        self._times = {}
         children: dict[int, tuple[float, int]] = {}
         samples = []
         child_memory: dict[str, float] = defaultdict(float)
@@ -154,7 +155,8 @@ class UsageMeter:
         self, running: dict[str, list[Busy]], child_memory: dict[str, float], usages: defaultdict[str, Usage]
     ) -> None:
         """Charges each queue with what the executor has grown by while that queue has been running."""
-        previous_size, previous_peak = self._size, self._peak
+        previous_size = self._size
+        previous_peak = self._peak
         self._size = process_usage.resident(self._executor.pid) or 0
         self._peak = process_usage.peak_resident(self._executor.pid) or 0
         largest = self._peak if self._peak > previous_peak else self._size
