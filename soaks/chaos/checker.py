@@ -558,7 +558,7 @@ def _survives(round: Round, event: Event, removal: Removal, answer: Removed) -> 
 
 def _may_be_rejected(letter: Letter) -> bool:
     """Whether Celery may have rejected the task. A burial that follows a report lacks the original reason."""
-    is_reported = "after that consumer had lost its connection" in letter.reason and not letter.crashes
+    is_reported = "had lost its connection" in letter.reason and not letter.crashes
     return is_reported or "has rejected its message" in letter.reason
 
 

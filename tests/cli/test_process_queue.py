@@ -44,7 +44,7 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
         process.kill()
     assert process.returncode == 0, err
     assert "Traceback" not in err
-    assert err.count(f"no worker here for {local.idle}: workers are found in the jobs.py") == 1
+    assert err.count(f"no handler here for {local.idle}: handlers are found in the jobs.py") == 1
 
 
 @pytest.mark.medium
@@ -54,7 +54,7 @@ def test_mistakes(local: Project) -> None:
     assert f"did you mean '{local.invites}'?" in unknown.err
     idle = local.command("process_queue", "--queue", local.idle)
     assert idle.status == 1
-    assert f"no worker here for {local.idle}: workers are found in the jobs.py" in idle.err
+    assert f"no handler here for {local.idle}: handlers are found in the jobs.py" in idle.err
     assert local.command("process_queue").status == 2
     assert local.command("process_queue", "--all", "--grace", "-1").status == 2
     memory = local.command("process_queue", "--all", "--broker", "memory://")

@@ -96,7 +96,7 @@ invite("2@x")
         eventually(lambda: guests() == 2)
         consumer.send_signal(signal.SIGHUP)
         eventually(lambda: "loaded the new code" in log.read_text())
-    assert "restart the consumer" not in log.read_text()
+    assert "restart the worker" not in log.read_text()
     assert "secret" not in log.read_text()
 
 

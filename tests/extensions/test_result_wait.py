@@ -133,7 +133,7 @@ def test_a_discarded_duplicate_of_an_event_that_runs_once_keeps_the_result(postr
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(("error", "reason", "state"), [
     (ValueError("no luck"), "all 2 attempts failed, the last with ValueError: no luck", "dead"),
-    (Bury("no money"), "the worker buried it: no money", "dead"),
+    (Bury("no money"), "the handler buried it: no money", "dead"),
     (Drop("no user"), "it was dropped: no user", "unknown"),
     (KeyError("user"), "it was dropped: KeyError: 'user'", "unknown"),
 ])  # fmt: skip

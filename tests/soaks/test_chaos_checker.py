@@ -426,7 +426,7 @@ class TestCeleryTasks:
     @pytest.mark.medium
     @pytest.mark.parametrize(("node", "broken"), [(ONE, []), (TWO, ["buried"])])
     @pytest.mark.parametrize(
-        "reason", ["the task has rejected its message", "it failed after that consumer had lost its connection"]
+        "reason", ["the task has rejected its message", "it failed after that worker had lost its connection"]
     )
     def test_celery_rejects_a_task_that_cannot_publish_its_retry(self, reason, node, broken):
         story = self.story().publish("a", queue=TASKS).run("a", 1, outcome="failed")

@@ -29,13 +29,13 @@ for name in "abc":
     [
         ("bind(create_engine(blocking))", [], []),
         ("bind(create_engine(blocking, poolclass=NullPool))", [], []),
-        ("bind(create_engine(blocking, pool_size=2, max_overflow=0))", [], ["up to 10 events of many at a time"]),
+        ("bind(create_engine(blocking, pool_size=2, max_overflow=0))", [], ["up to 10 jobs of many at a time"]),
         ("bind(create_engine(blocking, pool_size=2))", ["--processes=1", "--threads=2"], []),
-        ("bind(create_engine(blocking))", ["--processes=1", "--threads=20"], ["up to 20 events"]),
+        ("bind(create_engine(blocking))", ["--processes=1", "--threads=20"], ["up to 20 jobs"]),
         (
             "bind(create_engine(blocking), create_async_engine(awaited, pool_size=2))",
             [],
-            ["up to 3 events of a, b, c at a time, but the pool of SQLAlchemy's async engine has pool_size=2"],
+            ["up to 3 jobs of a, b, c at a time, but the pool of SQLAlchemy's async engine has pool_size=2"],
         ),
     ],
 )

@@ -193,7 +193,7 @@ def test_what_is_given_up_is_told(postroom: Room) -> None:
 
     queue_json_publish("letters", "hello")
     assert postroom.drain() == Drained(buried=1)
-    assert told == [("letters", "hello", "the worker buried it: nobody lives there")]
+    assert told == [("letters", "hello", "the handler buried it: nobody lives there")]
     queue_json_publish("letters", "broken")
     with pytest.raises(ValueError, match="this function is broken"):
         postroom.drain()

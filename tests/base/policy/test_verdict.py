@@ -115,7 +115,7 @@ def test_the_signals() -> None:
     assert snoozed.headers[h.ATTEMPTS] == 2
     buried = after(FailureKind.BURY, message())
     assert isinstance(buried, Bury)
-    assert buried.headers[h.REASON] == "the worker buried it: ValueError: no"
+    assert buried.headers[h.REASON] == "the handler buried it: ValueError: no"
     rubbish = after(FailureKind.UNDECODABLE, message())
     assert isinstance(rubbish, Bury)
 

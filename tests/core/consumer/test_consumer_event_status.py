@@ -48,9 +48,9 @@ def test_from_its_publish_to_its_result(stage: Stage) -> None:
 
     buried = queue_json_publish("kept", {"do": "bury"})
     stage.until(lambda: event_status("kept", buried).state == "dead")
-    assert event_status("kept", buried).error == "the worker buried it: no money"
+    assert event_status("kept", buried).error == "the handler buried it: no money"
     stage.broker.purge_dead("kept")
-    assert event_status("kept", buried) == EventStatus("dead", error="the worker buried it: no money")
+    assert event_status("kept", buried) == EventStatus("dead", error="the handler buried it: no money")
 
     task = queue_json_publish("kept_tasks", {"n": 9})
     stage.until(lambda: asyncio.run(aevent_status("kept_tasks", task)) == EventStatus("done", result=[9]))

@@ -131,7 +131,7 @@ def test_a_reload_adds_and_removes_a_rate_beside_an_order_and_refuses_to_remove_
     stage.until(lambda: stage.ns() == [1, 2, 3])
     assert limits() is None
 
-    reload("order_by of the queue 'changing' has changed: restart the consumer")
+    reload("order_by of the queue 'changing' has changed: restart the worker")
 
 
 def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) -> None:

@@ -62,7 +62,7 @@ def test_once_needs_django(stage: Stage) -> None:
 def test_an_unknown_queue(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "plane")
     assert consumer.wait(PATIENCE) == 1
-    assert stage.log() == "postroom: no worker is assigned to a queue 'plane'; did you mean 'plain'?\n"
+    assert stage.log() == "postroom: no handler is assigned to a queue 'plane'; did you mean 'plain'?\n"
 
 
 def test_a_jobs_queue_is_named_with_celerys_flag(stage: Stage) -> None:

@@ -48,4 +48,4 @@ def test_another_project_consumes_the_same_queue(project: Project, run: Run) -> 
     told = project.command("check", "worker", project.invites)
     assert told.status == 1
     assert "[other-project]" in told.out
-    eventually(lambda: "is also consumed by another project" in blog.written()[1], blog)
+    eventually(lambda: "is also served by another project" in blog.written()[1], blog)

@@ -236,7 +236,7 @@ def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage,
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")])
 def test_a_slow_constructor_is_logged_and_awaited(simulated: SimulatedStage, flags: tuple[str, ...]) -> None:
     start_with(simulated, "slow-mail", *flags)
-    simulated.until(lambda: "the worker of mail is still starting after 10 s, and holds up" in simulated.log())
+    simulated.until(lambda: "the handler of mail is still starting after 10 s, and holds up" in simulated.log())
     (simulated.folder / "slow-mail").unlink()
     simulated.until(lambda: len(simulated.ns()) == 4)
     assert len({each["pid"] for each in simulated.effects("end")}) == 1
@@ -247,7 +247,7 @@ def test_a_reload_waits_for_a_slow_constructor(simulated: SimulatedStage) -> Non
     simulated.until(lambda: len(simulated.ns()) == 4)
     (simulated.folder / "slow-mail").touch()
     consumer.send_signal(signal.SIGHUP)
-    simulated.until(lambda: "the worker of mail is still starting" in simulated.log())
+    simulated.until(lambda: "the handler of mail is still starting" in simulated.log())
     (simulated.folder / "slow-mail").unlink()
     simulated.until(lambda: "loaded the new code" in simulated.log())
     for queue in QUEUES:

@@ -60,7 +60,7 @@ async def _replace_and_return() -> None:
 @pytest.mark.medium
 def test_consumers_that_disagree_about_a_schedule_say_so_once(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_disagree(caplog))
-    assert caplog.text.count("report: another consumer has the schedule 'every 0.3s'") == 1
+    assert caplog.text.count("report: another worker has the schedule 'every 0.3s'") == 1
 
 
 async def _disagree(caplog: pytest.LogCaptureFixture) -> None:

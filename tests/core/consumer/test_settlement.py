@@ -75,7 +75,7 @@ def test_the_signals(simulated: SimulatedStage) -> None:
     simulated.until(lambda: 1 in simulated.ns() and simulated.dead("plain"))
     simulated.until(lambda: simulated.empty("plain"))
     assert [e["attempt"] for e in simulated.effects("begin") if e["n"] == 1] == [1, 1]
-    assert simulated.reasons("plain") == {bury: "the worker buried it: nobody can mend this"}
+    assert simulated.reasons("plain") == {bury: "the handler buried it: nobody can mend this"}
     assert simulated.ns("begin").count(3) == 1
     assert "not wanted any more" in simulated.log(consumer)
     assert "attempt 0 failed" not in simulated.log(consumer)
@@ -98,7 +98,7 @@ def test_current_event(simulated: SimulatedStage) -> None:
 
 RAISED = {
     "silent": "tests.apps.acts.Silent: (its text cannot be read: RuntimeError)",
-    "unspeakable": "the worker buried it: (its text cannot be read: RuntimeError)",
+    "unspeakable": "the handler buried it: (its text cannot be read: RuntimeError)",
     "surrogate": "ValueError: caf\\udce9",
     "huge": "[… cut …]",
     "many causes": "number 2999",

@@ -99,7 +99,7 @@ def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
 def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulated):
     simulated.publish("plain", {"do": "wait", "seconds": 130, "n": 1})
     consumer = start(simulated, ["plain"])
-    simulated.until(lambda: simulated.log().count("not finished yet: events of plain are running") == 2, seconds=125)
+    simulated.until(lambda: simulated.log().count("not finished yet: jobs of plain are running") == 2, seconds=125)
     assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(120, abs=1)
     assert consumer.wait(PATIENCE) == 0
     assert simulated.ns() == [1]
@@ -116,7 +116,7 @@ def test_a_paused_queue_is_a_failure_only_if_it_has_events(anywhere, mode):
     stage.publish("limited", {"n": "other"})
     assert run(stage, queues, *mode) == 1, stage.log()
     assert stage.ns() == ["other"]
-    assert "the queues may not be empty: plain is paused and has ready events" in stage.log()
+    assert "the queues may not be empty: plain is paused and has ready jobs" in stage.log()
 
 
 @pytest.mark.parametrize("others", [[], ["plain"]])
@@ -124,7 +124,7 @@ def test_a_worker_that_cannot_start_is_a_failure(simulated, others):
     simulated.publish("plain", {"n": "plain"})
     assert run(simulated, ["broken", *others]) == 1, simulated.log()
     assert simulated.ns() == others
-    assert "the queues may not be empty: the worker of broken cannot start" in simulated.log()
+    assert "the queues may not be empty: the handler of broken cannot start" in simulated.log()
 
 
 @pytest.mark.medium

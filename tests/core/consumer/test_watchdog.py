@@ -20,7 +20,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
 ANEW = "none has come here for a minute: subscribing again"
-ENDS = "this consumer ends with status 1"
+ENDS = "this worker ends with status 1"
 LOOK = 0.1  # instead of 10 s: so a minute takes 0.6 s
 
 

@@ -78,7 +78,7 @@ def test_a_stream_gets_no_reason_that_only_looks_like_a_type(anywhere):  # noqa:
     if anywhere.url.startswith("amqp"):
         assert kinds[:2] == [[""], ["", ""]]
     else:
-        assert kinds[:2] == [["the worker buried it"], ["all 2 attempts failed, the last with McDonald", "McDonald"]]
+        assert kinds[:2] == [["the handler buried it"], ["all 2 attempts failed, the last with McDonald", "McDonald"]]
 
 
 @pytest.mark.medium

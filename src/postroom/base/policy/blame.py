@@ -73,7 +73,7 @@ def blame(
 
     ``running`` has the event or batch of each busy slot. ``overdue`` are the events past their hard time limit, if
     the executor was killed for that; then no other event is blamed. ``on_loop`` has the queue of each running event
-    of an async worker.
+    of an async handler.
 
     An event that ran alone is to blame. If several ran, each runs again alone, and a batch in halves, until a single
     event kills its executor.
@@ -81,7 +81,7 @@ def blame(
     on_loop = on_loop or {}
     is_loop_shared = len(set(on_loop.values())) > 1
     if is_loop_shared and any(event in on_loop for event in overdue):
-        # A worker that blocks the shared event loop makes the async events of other queues overdue too.
+        # A handler that blocks the shared event loop makes the async events of other queues overdue too.
         thread_slots = [slot for slot in running if slot[0] not in on_loop]
         loop_slots = [list(slot) for slot in running if slot[0] in on_loop]
         guilty, groups = blame(thread_slots, overdue)

@@ -63,13 +63,13 @@ class FailureKind(StrEnum):
     """Why an event was not consumed, and what follows::
 
         kind         cause                                counts as an attempt   the event is
-        FAILED       the worker raised an exception       yes                    retried with backoff, then buried
-        RETRY        the worker raised Retry              with max_attempts      retried after the given delay
-        BURY         the worker raised Bury               yes                    buried
+        FAILED       the handler raised an exception       yes                    retried with backoff, then buried
+        RETRY        the handler raised Retry              with max_attempts      retried after the given delay
+        BURY         the handler raised Bury               yes                    buried
         UNDECODABLE  the payload cannot be decoded        no                     buried
         NEWER        a newer payload, or NeedsNewerCode   no                     retried for a day, then buried
         DROP         Drop, or a rule with drop=True       no                     acknowledged
-        REPUBLISHED  the worker published its own retry   no                     acknowledged
+        REPUBLISHED  the handler published its own retry   no                     acknowledged
         CANCELLED    it was cancelled while it ran        no                     acknowledged
         EXPIRED      its deadline passed before it ran    no                     acknowledged
 
@@ -107,7 +107,7 @@ class Unrecorded(StrEnum):
 class FailedAttempt(Struct):
     """An attempt that did not consume its event. ``after`` is the delay that ``Retry`` asked for, in seconds.
 
-    ``max_attempts`` and ``backoff``: those of the signal, or of the worker's rule for this exception, if it has one.
+    ``max_attempts`` and ``backoff``: those of the signal, or of the handler's rule for this exception, if it has one.
     ``checkpointed``: the attempt has stored progress, so earlier failures no longer count. ``steps`` is set for the
     event of a flow or of its step.
     """
@@ -161,7 +161,7 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     attempts = h.number(headers, h.ATTEMPTS) + 1
     if failed.kind is FailureKind.BURY:
         headers = h.rescheduled(headers, attempts=attempts)
-        return buried(headers, f"the worker buried it: {failed.error}", failed.traceback, moment)
+        return buried(headers, f"the handler buried it: {failed.error}", failed.traceback, moment)
 
     first_failed = h.moment(headers, h.FIRST_FAILED) or moment.now
     headers = _cleared(h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failed.error))

@@ -51,11 +51,11 @@ class Announcer:
             if self._executor is None:
                 self._executor, _ = await self._executors.first(self._executors.template, serves=False)
         except (DeclarationError, ChildProcessError) as error:
-            log.error("the application cannot be told that its consumer is %s:\n%s", moment, error)
+            log.error("the application cannot be told that its worker is %s:\n%s", moment, error)
             return
         self._executor.send(Announce(moment))
         self._executor.is_announcing = True
         answer = await self._executor.answer()
         self._executor.is_announcing = False
         for problem in answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]:
-            log.error("the application has failed when it was told that its consumer is %s:\n%s", moment, problem)
+            log.error("the application has failed when it was told that its worker is %s:\n%s", moment, problem)

@@ -32,7 +32,7 @@ IDLE_TIMEOUT: Final = 30.0  # seconds that an executor waits for another event
 
 
 class BurialHooks:
-    """Runs the hooks in executors that serve no queues, so a hook that hangs or crashes affects no worker. The
+    """Runs the hooks in executors that serve no queues, so a hook that hangs or crashes affects no handler. The
     ``headers`` of its methods are those of the dead letter."""
 
     def __init__(self, executors: Executors, declared: Declared) -> None:
@@ -80,7 +80,7 @@ class BurialHooks:
         if not (self._declared.has_burial_listeners or (self._declared.on_crash and crashed)):
             return
         if self._waiting >= MAX_WAITING:
-            log.error("%s: on_buried is not called, because %d events wait for it", name(event), self._waiting)
+            log.error("%s: on_buried is not called, because %d jobs wait for it", name(event), self._waiting)
             return
         self._waiting += 1
         try:

@@ -53,10 +53,10 @@ from .watchdog import Watchdog
 log = logging.getLogger("postroom")
 
 SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
-CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted workers can clean up
+CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted handlers can clean up
 MAX_LOGGED_QUEUES: Final = 50
 UPDATED: Final = (
-    "Postroom itself has been updated, so no executor can start here any more: this consumer ends with status 1, for"
+    "Postroom itself has been updated, so no executor can start here any more: this worker ends with status 1, for"
     " its supervisor to start the new version"
 )
 
@@ -160,7 +160,7 @@ class Consumer:
         self._broker = new_broker(declared.broker, declared.secrets, current_url=current_url)
         if not self._broker.other_processes:
             raise SettingsError(
-                f"{self._broker.url} lives in one process, so nothing published elsewhere would arrive here: "
+                f"{self._broker.url} lives in one process, so nothing enqueued elsewhere would arrive here: "
                 "use sqlite:///…, postgresql://… or amqp://…, or --in-process"
             )
         self._options = options
@@ -268,7 +268,7 @@ class Consumer:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
         needs a restart: another broker, or options that the gate of a queue cannot take."""
         if self._executors.has_other_broker(declared):
-            raise SettingsError("the broker's URL or its secrets file has changed: restart the consumer")
+            raise SettingsError("the broker's URL or its secrets file has changed: restart the worker")
         queues = chosen(declared, self._options.queues)
         require_support(queues, self._broker)
         for queue in queues:
@@ -276,9 +276,9 @@ class Consumer:
             if before is None or before.gate.can_change(queue):
                 continue
             if before.declaration.ordered != queue.ordered:
-                raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: restart the consumer")
+                raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: restart the worker")
             raise DeclarationError(
-                f"the queue {queue.name!r} has keys or limits now, or has lost them: restart the consumer"
+                f"the queue {queue.name!r} has keys or limits now, or has lost them: restart the worker"
             )
         self._declared = declared
         return queues

@@ -49,4 +49,4 @@ async def record(broker: Broker, events: list[CutOff], release: str) -> None:
     try:
         await asyncio.to_thread(broker.publish, METRICS, [message], 0, TIMEOUT)
     except (BrokerError, PublishError) as error:
-        log.warning("the events that this shutdown has cut off cannot be recorded: %s", error)
+        log.warning("the jobs that this shutdown has cut off cannot be recorded: %s", error)

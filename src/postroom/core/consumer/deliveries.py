@@ -41,12 +41,12 @@ from .settlement import Settlement, current_moment
 log = logging.getLogger("postroom")
 
 STOP_AHEAD: Final = 2.0
-"""After a lost connection, a worker is stopped this many seconds before another consumer may get its key. The
+"""After a lost connection, a handler is stopped this many seconds before another consumer may get its key. The
 consumer gets at least as long to reconnect."""
 
 
 class Deliveries:
-    """The ``Listener`` of the broker session, which documents the callbacks. ``executors`` is None if workers run in
+    """The ``Listener`` of the broker session, which documents the callbacks. ``executors`` is None if handlers run in
     this process. ``report`` answers status requests. ``hooks`` and ``moment`` are for the ``Settlement``."""
 
     def __init__(
@@ -225,7 +225,7 @@ class Deliveries:
 
     def on_database_reset(self) -> None:
         log.warning(
-            "the database may have crashed, failed over or been restored, and lack the workers' writes: each event"
+            "the database may have crashed, failed over or been restored, and lack the jobs' writes: each job"
             " that it still has runs again, even if it has finished here"
         )
         self.in_flight.rewind()

@@ -202,7 +202,7 @@ class Dispatcher:
     def _send(self, queue: QueueState, offers: list[Offer]) -> bool:
         """Sends the queue's next events to the executor with the best offer, and returns whether it did. If they are
         not due yet, schedules another try."""
-        # Among equal offers the last one wins, because the async workers are in the first executor.
+        # Among equal offers the last one wins, because the async handlers are in the first executor.
         best = max(reversed(offers), key=attrgetter("merit"))
         # A few events are spread over the executors, so that none is idle while another has several.
         most = min(best.room, math.ceil(len(queue.waiting) / len(offers)))

@@ -56,7 +56,7 @@ class ExecutorPool:
     """The executors for a group of queues, plus a quarantine executor while there are suspects.
 
     ``start`` starts the executors, and ``serve`` begins to take events. ``starts`` follows the starts of their
-    workers. If only some workers cannot start, the pool passes their queues and errors to ``split``, and continues
+    handlers. If only some handlers cannot start, the pool passes their queues and errors to ``split``, and continues
     with the rest.
     """
 
@@ -173,7 +173,7 @@ class ExecutorPool:
     def _declared(self, executor: ExecutorProcess, declared: Declared) -> None:
         """Has a new executor serve, unless it must replace the main process or wait for its predecessor."""
         if self._executors.has_other_broker(declared):
-            log.warning("a new executor has other broker settings than this consumer: restart the consumer")
+            log.warning("a new executor has other broker settings than this worker: restart the worker")
             executor.workload.has_same_broker = False
         if executor.process is not None and not self.stopping:
             if not executor.is_quarantine and self._executors.make_main(executor, declared, self._template):
@@ -200,7 +200,7 @@ class ExecutorPool:
         return next((retiring for retiring in self._retiring if retiring.index == executor.index), None)
 
     def serve_in(self, executor: ExecutorProcess) -> None:
-        """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
+        """Tells the executor what to serve. If one thread is enough, its handlers get the main thread."""
         is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).per_executor == 1
         if is_single or (executor.is_quarantine and self._size.threads):
             executor.serve(self.declarations, 1)
@@ -376,7 +376,7 @@ class ExecutorPool:
                     executor.send(Recall(name))
 
     def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
-        """Isolates the failed event's queue, because its worker seems to need the main thread. If that need is
+        """Isolates the failed event's queue, because its handler seems to need the main thread. If that need is
         certain, the event runs again and no attempt is counted. Otherwise it fails like any other."""
         self._separation.isolate(executor, failed.queue, self._size)
         if not failed.needs_main_thread:

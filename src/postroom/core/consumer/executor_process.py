@@ -55,17 +55,17 @@ class ExecutorProcess:
     ) -> None:
         self._socket = ExecutorSocket(loop, self.read)
         self._forget = forget
-        self._grace = max(0.1, grace)  # with less, no worker would have time to stop
+        self._grace = max(0.1, grace)  # with less, no handler would have time to stop
         self._loop = loop
         self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
         self.workload = Workload(self._limit_exit)
         self.stacks = HandlerStacks(self.workload, self.send, self.signal)
         self.is_quarantine = is_quarantine
-        self.shared = False  # its workers share several threads, so none can count on the main thread
+        self.shared = False  # its handlers share several threads, so none can count on the main thread
         self.serves = serves
         self.index = 0  # its number in its pool
         self.is_announcing = False  # it cannot fork meanwhile
-        self.starting = ""  # the queue whose worker is starting
+        self.starting = ""  # the queue whose handler is starting
         self.ready = False
         self.stopping = False
         self.pid = 0  # unknown until a forked executor has sent it
@@ -104,7 +104,7 @@ class ExecutorProcess:
         return self.ready and not self.stopping
 
     def may_lack_main_thread(self, failed: Failed) -> bool:
-        """Returns whether a worker may have failed in this executor because it did not run on the main thread."""
+        """Returns whether a handler may have failed in this executor because it did not run on the main thread."""
         if not self.shared or self.is_quarantine or failed.kind != FailureKind.FAILED:
             return False
         if failed.queue in self.workload.exclusive:
@@ -120,7 +120,7 @@ class ExecutorProcess:
         self.send(Serve(names, threads, self.index, self.shared and not self.is_quarantine, is_adaptive))
 
     def interrupt(self, busy: Busy) -> None:
-        """Raises EventCancelled in the slot's worker if its event was cancelled, or is overdue and had its start
+        """Raises EventCancelled in the slot's handler if its event was cancelled, or is overdue and had its start
         recorded. Raises TimeLimitReached otherwise."""
         event = busy.event
         is_cancelled = event.cancelled is not None or (event.is_start_recorded and event in self.workload.overdue)
@@ -186,7 +186,7 @@ class ExecutorProcess:
         except ValidationError as error:
             if self.workload.queues:  # it has started, so the message is not its declarations
                 raise
-            messages = [StartFailed(f"an option of a queue or a worker has a value of the wrong type: {error}")]
+            messages = [StartFailed(f"an option of a queue or a job has a value of the wrong type: {error}")]
         if messages is None:
             return False
         for message in messages:
@@ -222,7 +222,7 @@ class ExecutorProcess:
 
     def _limit_exit(self) -> None:
         """Schedules the kill of a stopping executor for the end of the grace period, if it has no events left. So its
-        workers get the whole period to stop."""
+        handlers get the whole period to stop."""
         if self.stopping and not self.workload.events:
             self._loop.call_later(self._grace, self.kill)
 

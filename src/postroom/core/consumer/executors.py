@@ -143,7 +143,7 @@ class Executors:
             return
         obstacle = declared.fork_obstacle
         if not obstacle and not prctl(PR_SET_CHILD_SUBREAPER, 1):
-            obstacle = "this system does not let the consumer adopt forked processes"
+            obstacle = "this system does not let the worker adopt forked processes"
         if obstacle:
             if not template.is_impossible:
                 log.info("each executor imports the application itself, because %s", obstacle)

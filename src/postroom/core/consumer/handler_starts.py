@@ -1,4 +1,4 @@
-"""Follows the starts of a pool's workers: logs slow ones, and reports or moves the queues of those that fail."""
+"""Follows the starts of a pool's handlers: logs slow ones, and reports or moves the queues of those that fail."""
 
 import asyncio
 import logging
@@ -15,7 +15,7 @@ from .timers import Timers
 
 log = logging.getLogger("postroom")
 
-SLOW_START: Final = 10.0  # seconds after which a worker that is still starting is logged
+SLOW_START: Final = 10.0  # seconds after which a handler that is still starting is logged
 
 
 class Pool(Protocol):
@@ -33,7 +33,7 @@ class Pool(Protocol):
 
 
 class HandlerStarts:
-    """The starts of the workers in a pool's executors. The future ``first`` resolves when the first start has
+    """The starts of the handlers in a pool's executors. The future ``first`` resolves when the first start has
     succeeded or failed, with the error of each queue that failed."""
 
     def __init__(self, pool: Pool, queues: Mapping[str, QueueState]) -> None:
@@ -43,7 +43,7 @@ class HandlerStarts:
         self._timers = Timers()
 
     def starting(self, executor: ExecutorProcess, name: str) -> None:
-        """Notes that the worker of the queue ``name`` is starting, or that none is if ``name`` is empty."""
+        """Notes that the handler of the queue ``name`` is starting, or that none is if ``name`` is empty."""
         executor.starting = name
         timer = f"slow start {executor.pid}"
         self._timers.cancel(timer)
@@ -51,11 +51,11 @@ class HandlerStarts:
             self._timers.at(timer, SLOW_START, partial(self._starts_slowly, executor))
 
     def _starts_slowly(self, executor: ExecutorProcess) -> None:
-        """Logs the worker that is still starting. The other queues are not moved, because those of their workers
+        """Logs the handler that is still starting. The other queues are not moved, because those of their handlers
         that have started may hold a port or a lock."""
         if self._pool.stopping or executor.stopping or executor.status is not None:
             return
-        text = f"the worker of {executor.starting} is still starting after {SLOW_START:g} s"
+        text = f"the handler of {executor.starting} is still starting after {SLOW_START:g} s"
         others = [name for name in self._pool.names if name != executor.starting]
         if not others or executor.is_quarantine or executor.starting not in self._pool.names:
             log.warning("%s", text)
@@ -63,7 +63,7 @@ class HandlerStarts:
             log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
 
     def died(self, executor: ExecutorProcess, reason: str) -> None:
-        """Treats the death as an error of the worker that was starting, or of all workers if none was."""
+        """Treats the death as an error of the handler that was starting, or of all handlers if none was."""
         name = executor.starting
         if not name or self._pool.has_chosen_pool(name):
             self.failed(dict.fromkeys(self._pool.names, reason))
@@ -74,7 +74,7 @@ class HandlerStarts:
                 self._pool.give_away({name: reason})
 
     def unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
-        """Moves the queues whose workers cannot start to other pools, and has the executor serve the rest. Ends the
+        """Moves the queues whose handlers cannot start to other pools, and has the executor serve the rest. Ends the
         executor if no queue remains, or if it is the quarantine executor."""
         reasons = {name: reason for name, reason in reasons.items() if name in self._pool.names}
         if not executor.is_quarantine and len(reasons) != len(self._pool.names):
@@ -82,7 +82,7 @@ class HandlerStarts:
             self._pool.serve_in(executor)
             return
         executor.end()
-        # Workers that need the main thread can start in their own executor. The last one keeps this pool.
+        # Handlers that need the main thread can start in their own executor. The last one keeps this pool.
         misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
         if misplaced and executor.shared and not executor.is_quarantine:
             has_moved = self._pool.leave_shared_threads(misplaced)
@@ -95,7 +95,7 @@ class HandlerStarts:
             self.first.set_result({})
 
     def failed(self, reasons: dict[str, str]) -> None:
-        """Records why the workers of these queues cannot start, and logs each new reason. Resolves ``first``
+        """Records why the handlers of these queues cannot start, and logs each new reason. Resolves ``first``
         with the reasons if it is pending."""
         if not self.first.done():
             self.first.set_result(reasons)

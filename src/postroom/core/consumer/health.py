@@ -15,4 +15,4 @@ class Health:
     async def page(self) -> tuple[int, str]:
         if self.check is None or self.check():
             return 200, "ok\n"
-        return 503, "events wait for this consumer, and none has come for a minute\n"
+        return 503, "jobs wait for this worker, and none has come for a minute\n"

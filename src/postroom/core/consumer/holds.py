@@ -31,7 +31,7 @@ IN_HAND_SHARE: Final = 1 / 3
 
 class Holds:
     """The holds that one consumer knows of. It calls ``unsubscribe`` with a queue that it holds itself, and
-    ``subscribe`` when that hold ends. ``executors`` is None if workers run in this process."""
+    ``subscribe`` when that hold ends. ``executors`` is None if handlers run in this process."""
 
     def __init__(
         self,

@@ -54,7 +54,7 @@ class HookCalls:
         self.held_up.add(burial)
         try:
             recording = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
-            if problem := recording.result() if recording.done() else "the consumer is about to exit":
+            if problem := recording.result() if recording.done() else "the worker is about to exit":
                 return problem
             if h.UNRECORDED in headers:
                 return ""
@@ -62,7 +62,7 @@ class HookCalls:
         finally:
             self.held_up.discard(burial)
         if not notifying.done():
-            why = "the consumer is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
+            why = "the worker is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
             log.warning("%s is buried before on_buried is done, because %s", name(delivery), why)
         return ""
 

@@ -8,8 +8,8 @@ the broker redelivers the events:
 - An event that finished meanwhile, or whose acknowledgement may have been lost, is settled as soon as it arrives.
   It does not run again.
 
-If the broker's database has crashed or failed over meanwhile, the workers' own writes may be gone. Then no outcome of
-an earlier run counts, and each event that arrives runs again.
+If the broker's database has crashed or failed over meanwhile, the handlers' own writes may be gone. Then no outcome
+of an earlier run counts, and each event that arrives runs again.
 """
 
 import enum

@@ -1,4 +1,4 @@
-"""``process_queue --in-process``: the workers run in the consumer's own process, on its main thread.
+"""``process_queue --in-process``: the handlers run in the consumer's own process, on its main thread.
 
 For pdb, coverage and other debuggers. The connection has its own thread, so it survives a breakpoint.
 """

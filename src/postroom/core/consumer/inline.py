@@ -1,6 +1,6 @@
 """A consumer without executors, for ``process_queue --in-process`` and for draining queues in tests.
 
-Workers run in the consumer's process, one event or batch at a time, without time limits. Deliveries, verdicts and
+Handlers run in the consumer's process, one event or batch at a time, without time limits. Deliveries, verdicts and
 queue limits work as in any other consumer.
 """
 
@@ -49,14 +49,14 @@ log = logging.getLogger("postroom")
 FINISH_TIMEOUT = 2.0  # seconds to settle the remaining events at shutdown
 
 InlineOutcome = tuple[list[InFlightEvent], Done | Failed, BaseException | None]
-"""The events of one run, their outcome, and the exception that the worker raised, if any."""
+"""The events of one run, their outcome, and the exception that the handler raised, if any."""
 
 Callback = Callable[[], None]
 
 
 class InlineConsumer:
-    """Runs workers on the thread that calls ``run``, and everything else on ``loop``. ``wait`` must run a coroutine
-    on that loop and return its result. Async workers run on ``current_loop``, which the caller sets."""
+    """Runs handlers on the thread that calls ``run``, and everything else on ``loop``. ``wait`` must run a coroutine
+    on that loop and return its result. Async handlers run on ``current_loop``, which the caller sets."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class InlineConsumer:
         self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
         self._slot = Slot(self._scoreboard)
         self._messages: list[Done | Failed | Logged | UsedDatabase] = []  # what an executor would send
-        self._errors: dict[int, BaseException] = {}  # what workers have raised, by the place of the event
+        self._errors: dict[int, BaseException] = {}  # what handlers have raised, by the place of the event
         self.outcomes: list[InlineOutcome] = []
         self._calls: deque[Callback] = deque()  # pending calls of on_buried hooks
         self._changed = asyncio.Event()
@@ -88,7 +88,7 @@ class InlineConsumer:
         self.serve(serving)
 
     def run(self) -> None:
-        """Runs workers and hooks on this thread until ``stop``. Then disconnects, and stops the workers and
+        """Runs handlers and hooks on this thread until ``stop``. Then disconnects, and stops the handlers and
         lifespans."""
         try:
             while (job := self._wait(self._next())) is not None:
@@ -119,7 +119,7 @@ class InlineConsumer:
             self.deliveries.subscribe(queue, 1)
 
     async def _next(self) -> Callback | None:
-        """Settles finished events, then waits for and returns the next function to call on the workers' thread: a
+        """Settles finished events, then waits for and returns the next function to call on the handlers' thread: a
         burial hook, or the run of an event or batch. Returns None once the shutdown is complete."""
         outcomes, self.outcomes = self.outcomes, []
         self.settle(outcomes)
@@ -170,21 +170,21 @@ class InlineConsumer:
         return bool(burial.recorders(queue, headers))
 
     async def record(self, event: Delivery, headers: Headers) -> str:
-        """Has the extensions store an ending on the workers' thread. Returns their errors as text, or an empty
+        """Has the extensions store an ending on the handlers' thread. Returns their errors as text, or an empty
         string."""
         is_needed = self.stores_endings(event.queue, headers)
         errors = await self._call(burial.record, event, headers) if is_needed else []
         return "; ".join(map(repr, errors))
 
     async def notify(self, event: Delivery, headers: Headers) -> None:
-        """Runs the application's ``on_buried`` hooks on the workers' thread, and logs what they raise."""
+        """Runs the application's ``on_buried`` hooks on the handlers' thread, and logs what they raise."""
         if burial.observers(Interest.DEAD_LETTERS):
             await self._call(partial(burial.notify, lifespans=self._lifespans), event, headers)
 
     async def _call(
         self, hooks: Callable[[str, Message], list[BaseException]], event: Delivery, headers: Headers
     ) -> list[BaseException]:
-        """Calls the hooks on the thread that runs the workers, and returns what they have raised."""
+        """Calls the hooks on the thread that runs the handlers, and returns what they have raised."""
         letter = Item(event.message.id, event.message.body, headers, event.message.published, 0, event.epoch)
         called: asyncio.Future[list[BaseException]] = self._loop.create_future()
 
@@ -197,7 +197,7 @@ class InlineConsumer:
         self._changed.set()
         return await called
 
-    # On the thread that runs the workers
+    # On the thread that runs the handlers
 
     def buried(self, event: Delivery, errors: list[BaseException]) -> None:
         """Logs the exceptions that the ``on_buried`` hooks raised for this event."""
@@ -205,7 +205,7 @@ class InlineConsumer:
             log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
 
     def start(self, queue: str) -> OutcomeReport:
-        """Starts the lifespans and the queue's worker, and returns the worker's ``OutcomeReport``. Exceptions from
+        """Starts the lifespans and the queue's handler, and returns the handler's ``OutcomeReport``. Exceptions from
         their setup propagate."""
         self._lifespans.start()
         report = OutcomeReport(
@@ -221,7 +221,7 @@ class InlineConsumer:
         return QueueRunner(registry.assignments()[queue])
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
-        """Runs one event or batch, and appends the results to ``outcomes`` without settling them. Starts the worker
+        """Runs one event or batch, and appends the results to ``outcomes`` without settling them. Starts the handler
         if necessary, and calls the extensions' ``maintain`` afterwards."""
         report = self.reports.get(queue.name) or self.start(queue.name)
         items = []

@@ -193,12 +193,12 @@ class Log:
         self._write(logging.INFO, delivery, "runs again in %g s: %s", delay, reason)
 
     def republished(self, delivery: Delivery, reason: str, traceback: str, seconds: float) -> None:
-        """Records an attempt whose worker has published and logged its retry. Only a failure has a ``traceback``."""
+        """Records an attempt whose handler has published and logged its retry. Only a failure has a ``traceback``."""
         outcome = "failed" if traceback else "retried"
         self._not_consumed(delivery, seconds, outcome, reason, traceback)
 
     def dropped(self, delivery: Delivery, reason: str, seconds: float | None) -> None:
-        """Records that the worker raised ``Drop``."""
+        """Records that the handler raised ``Drop``."""
         self._not_consumed(delivery, seconds, "dropped", reason)
         self._write(logging.WARNING, delivery, "dropped: %s", reason)
 
@@ -240,7 +240,7 @@ class Log:
         self._write(logging.WARNING, deliveries[0], text)
 
     def runs_long(self, delivery: Delivery, seconds: float, limit: float, stack: str) -> None:
-        """Warns that the event has used half of its time limit, and shows where its worker is."""
+        """Warns that the event has used half of its time limit, and shows where its handler is."""
         self._write(
             logging.WARNING, delivery, "has run for %.1f s of its %g s", seconds, limit, traceback=stack.rstrip()
         )
@@ -309,7 +309,7 @@ class Log:
         """Records that an executor exited unexpectedly."""
         self.metrics.died[tuple(queues)] += 1
         if is_quarantine:
-            _log.warning("%s", cause.describe(f"the separate executor for suspect events of {some_of(queues)}"))
+            _log.warning("%s", cause.describe(f"the separate executor for suspect jobs of {some_of(queues)}"))
         else:
             _log.warning("%s; another is started", cause.describe(f"an executor of {some_of(queues)}"))
 

@@ -199,7 +199,7 @@ class MetricsWriter:
         except (BrokerError, PublishError) as error:
             self._failing = True
             if time.monotonic() - self._succeeded > WARN_AFTER:
-                log.warning("the metrics of this consumer cannot be stored: %s", error)
+                log.warning("the metrics of this worker cannot be stored: %s", error)
                 self._succeeded = time.monotonic()
             return
         self._failing, self._waiting, self._succeeded = False, [], time.monotonic()

@@ -30,7 +30,7 @@ class Outcomes(Struct, array_like=True, gc=False):
 
     consumed: int = 0
     failed: int = 0  # raised or crashed, and will be retried; or the last attempt of a flow's step
-    retried: int = 0  # the worker raised ``Retry``
+    retried: int = 0  # the handler raised ``Retry``
     buried: int = 0
     dropped: int = 0  # by ``Drop`` or ``unique_by``, expired, cancelled, or a request whose reply is an error
     seconds: float = 0.0  # the total run time of the consumed events

@@ -1,4 +1,4 @@
-"""Keeps the events of a schedule from piling up behind a pause, a hanging worker or a slow one.
+"""Keeps the events of a schedule from piling up behind a pause, a hanging handler or a slow one.
 
 A consumer that cannot start a tick publishes no further ones (``schedule_publisher``), and drops those that a later
 time has replaced. When it has room again, the schedule's ``missed`` decides what it publishes, as after an outage.

@@ -152,7 +152,7 @@ class OrphanReporter:
             await asyncio.to_thread(Stream(self._broker, STREAM, Report).append, report, PUBLISH_TIMEOUT)
         except PostroomError as error:
             if not self._failing:
-                text = "the stream %s cannot be written, so other consumers may take this one's tasks for lost: %s"
+                text = "the stream %s cannot be written, so other workers may take this one's tasks for lost: %s"
                 log.warning(text, STREAM, error)
             self._failing = True
             return False
@@ -175,7 +175,7 @@ class Orphans:
 
     def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
         log.warning(
-            "%s may still run in a consumer that has lost its connection; waiting up to %g s for its report",
+            "%s may still run in a worker that has lost its connection; waiting up to %g s for its report",
             in_short([name(event.delivery) for event in events]),
             LOST_AFTER,
         )
@@ -220,7 +220,7 @@ class Orphans:
             queue.recovery.undecided[event] = now
         elif now - queue.recovery.undecided[event] >= LOST_AFTER:
             del queue.recovery.undecided[event]
-            log.warning("%s counts as lost: no consumer has reported it for %g s", name(event.delivery), LOST_AFTER)
+            log.warning("%s counts as lost: no worker has reported it for %g s", name(event.delivery), LOST_AFTER)
             self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
 
     async def _follow(self) -> None:
@@ -263,5 +263,5 @@ def _with_headers_of(event: InFlightEvent, reported: Verdict) -> Verdict:
     headers = h.rescheduled(event.delivery.message.headers) | reported.headers
     if h.DIED in headers:
         host = h.text(headers, h.HOST)
-        headers[h.REASON] = f"it failed on {host} after that consumer had lost its connection; its log has the error"
+        headers[h.REASON] = f"it failed on {host} after that worker had lost its connection; its log has the error"
     return msgspec.structs.replace(reported, headers=headers)

@@ -32,7 +32,7 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
         other = stranger(its_reports, project)
         if other is not None:
             log.warning(
-                "%s is also consumed by another project, so each gets events of the other: %s. Give one of them the"
+                "%s is also served by another project, so each gets jobs of the other: %s. Give one of them the"
                 " setting namespace",
                 queue,
                 other.consumer,

@@ -98,7 +98,7 @@ class OutcomeLog:
     def _log_error(self, delivery: Delivery, failed: Failed, verdict: Verdict) -> None:
         is_deliberate = failed.kind is FailureKind.BURY
         traceback = "" if is_deliberate else failed.traceback
-        # The first word of a worker's own reason could pass for a type, so the history gets the burial's reason.
+        # The first word of a handler's own reason could pass for a type, so the history gets the burial's reason.
         is_own_reason = failed.kind in (FailureKind.BURY, FailureKind.RETRY) and not failed.info.type
         error = "" if is_own_reason else failed.error
         self._log.verdict(delivery, verdict, failed.seconds, traceback, error)

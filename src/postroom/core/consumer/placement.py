@@ -29,8 +29,8 @@ PROCESS_POOL, SHARED, SHARED_ASYNC, SINGLE_THREADED, OWN = range(5)
 
 
 class Placement:
-    """Decides which queues share a pool, according to the command's ``flags``: see ``_pool_key``. A queue that
-    may have blocked a shared event loop later gets a pool of its own. So does one whose worker needs the main thread,
+    """Decides which queues share a pool, according to the command's ``flags``: see ``_pool_key``. A queue that may
+    have blocked a shared event loop later gets a pool of its own. So does one whose handler needs the main thread,
     unless its pool can give it that.
 
     ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
@@ -85,14 +85,14 @@ class Placement:
             return apart
 
         def split(unable: list[QueueDeclaration], reasons: dict[str, str]) -> None:
-            """Moves queues whose workers cannot start to a separate pool, so that the others keep running. Each queue
-            whose worker needs the main thread, or may have blocked the event loop, gets its own pool."""
+            """Moves queues whose handlers cannot start to a separate pool, so that the others keep running. Each
+            queue whose handler needs the main thread, or may have blocked the event loop, gets its own pool."""
             blocking = [queue for queue in unable if reasons[queue.name] == BLOCKS_LOOP]
             for queue in blocking:
                 add([queue], self._own_size(queue)).start()
             misplaced = [queue for queue in unable if wants_main_thread(reasons[queue.name])]
             for queue in misplaced:
-                log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
+                log.info("%s gets an executor of its own, because its handler needs the main thread", queue.name)
                 self._need_main_thread.add(queue.name)
                 add([queue], self._own_size(queue)).start()
             if others := [queue for queue in unable if queue not in misplaced + blocking]:
@@ -147,7 +147,7 @@ class Placement:
             return SHARED, ""
         if not _is_small(queue):
             return OWN, queue.name
-        # They are kept apart so that a plain worker that computes, hangs or crashes does not hold up the event loop.
+        # They are kept apart so that a plain handler that computes, hangs or crashes does not hold up the event loop.
         return (SHARED_ASYNC if queue.kind.is_async else SHARED), ""
 
     def _size_of(self, queues: list[QueueDeclaration]) -> PoolSize:

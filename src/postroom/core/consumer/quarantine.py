@@ -71,7 +71,7 @@ class Quarantine:
         run_times = {busy.event: busy.seconds for busy in workload.busy()}
         is_cut_off = executor.was_cut_off
 
-        # Where starts are recorded, the worker decides itself whether an event that has started runs again.
+        # Where starts are recorded, the handler decides itself whether an event that has started runs again.
         recorded = [slot[0] for slot in running if not self._isolates_suspects(slot[0])]
         for event in recorded:
             own_cause = _cause_for(event, executor, cause)

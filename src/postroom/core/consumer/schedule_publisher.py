@@ -10,8 +10,8 @@ A consumer whose queue is blocked (see ``missed_ticks``) claims once more, so th
 claims to consumers that have room.
 
 A queue that ``forbids_overlap`` gets no event while its previous run is unfinished: see ``policy.overlap``. The
-consumer does not know the state of a flow that has no event. Then it publishes one tick, and the flow's worker delays
-that tick by the same rule.
+consumer does not know the state of a flow that has no event. Then it publishes one tick, and the flow's handler
+delays that tick by the same rule.
 
 A schedule that is not due only sleeps: it has no connection, and does not read its stream.
 """
@@ -322,8 +322,8 @@ class ScheduledQueue:
             if record.schedule != self._name and record.schedule not in self._rivals:
                 self._rivals.add(record.schedule)
                 log.warning(
-                    "%s: another consumer has the schedule %r, and this one %r, so both are run. Unless a deploy is"
-                    " under way, give all consumers the same schedule: it must not be random",
+                    "%s: another worker has the schedule %r, and this one %r, so both are run. Unless a deploy is"
+                    " under way, give all workers the same schedule: it must not be random",
                     self._queue,
                     record.schedule,
                     self._name,

@@ -52,7 +52,7 @@ class Separation:
             return
         is_isolated = size.isolate(queue)
         if not is_isolated:
-            has_moved = self._pool.leave_shared_threads({name: "its worker needs the main thread"})
+            has_moved = self._pool.leave_shared_threads({name: "its handler needs the main thread"})
             if not has_moved:
                 executor.end()  # It is the pool's only queue, so it will have the next executor to itself.
             return
@@ -93,7 +93,7 @@ class Separation:
             return
         log.warning(
             "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
-            " its own. Move blocking calls into asyncio.to_thread, or declare their worker with dedicated=True",
+            " its own. Move blocking calls into asyncio.to_thread, or declare their jobs with dedicated=True",
             ", ".join(names),
         )
         own_names = [name for name in names if name in pool.names]

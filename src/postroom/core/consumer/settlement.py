@@ -36,8 +36,8 @@ from .queue_state import QueueState
 log = logging.getLogger("postroom")
 
 _HOST: Final = socket.gethostname()
-REPLACED: Final = "it was replaced by a later event with the same key"
-SKIPPED: Final = "it was skipped, because an earlier event with the same key had not finished"
+REPLACED: Final = "it was replaced by a later job with the same key"
+SKIPPED: Final = "it was skipped, because an earlier job with the same key had not finished"
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
 STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
 
@@ -175,7 +175,7 @@ class Settlement:
         stage: CancelStage = CancelStage.TAKEN_BACK,
         failed: Failed | None = None,
     ) -> None:
-        """Drops or buries a cancelled event. ``failed`` is the outcome of its worker, if there is one."""
+        """Drops or buries a cancelled event. ``failed`` is the outcome of its handler, if there is one."""
         reason = cancellation_reason(stage, failed)
         headers = event.delivery.message.headers
         traceback = "" if failed is None else failed.traceback
@@ -213,7 +213,7 @@ class Settlement:
         error = cause.describe()
         self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", fate_of(verdict))
         if isinstance(verdict, Reschedule) and self._is_unrecorded(event):
-            self.cut_short([event], error, seconds)  # Its worker decides whether it runs again.
+            self.cut_short([event], error, seconds)  # Its handler decides whether it runs again.
         else:
             self._log.verdict(event.delivery, verdict, seconds, error=error)
         if isinstance(verdict, Bury) and self._is_unrecorded(event):
@@ -239,7 +239,7 @@ class Settlement:
         self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None, *, is_cut_off: bool = False
     ) -> None:
         """Counts a crash for an event whose start was recorded, and settles it if it was cancelled or has
-        reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its worker learns of the crash at once.
+        reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its handler learns of the crash at once.
         With ``is_cut_off``, the history names the shutdown instead of the ``cause``."""
         message = event.delivery.message
         crashes = h.number(message.headers, h.CRASHES) + 1

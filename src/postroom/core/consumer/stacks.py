@@ -1,4 +1,4 @@
-"""Asks an executor for the stacks of its workers. Its answer also proves that no worker holds the GIL."""
+"""Asks an executor for the stacks of its handlers. Its answer also proves that no handler holds the GIL."""
 
 import asyncio
 from collections.abc import Callable
@@ -30,7 +30,7 @@ class HandlerStacks:
         self._timer: asyncio.TimerHandle | None = None
 
     def fetch(self, event: InFlightEvent, on_stack: Callable[[str], None]) -> None:
-        """Calls ``on_stack`` with the stack of the event's worker. If the executor does not answer in time, it gets
+        """Calls ``on_stack`` with the stack of the event's handler. If the executor does not answer in time, it gets
         the stacks of all threads instead, and if the event has ended, an empty string."""
         self._callbacks[event] = on_stack
         if self._timer is None:

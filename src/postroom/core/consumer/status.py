@@ -84,7 +84,7 @@ class Status:
             await asyncio.sleep(DISK_INTERVAL)
 
     async def _watch_queues(self) -> None:
-        """Periodically records which queues are empty, and requests the stacks of long-running workers. A queue
+        """Periodically records which queues are empty, and requests the stacks of long-running handlers. A queue
         counts as empty if its prefetch was at most half used, and not stalled, at two checks in a row."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
@@ -263,7 +263,7 @@ class Status:
         if self.stopping:
             return ""
         if self._watchdog.is_starved(queue.name):
-            return "events wait for it, and none has come to it for a minute"
+            return "jobs wait for it, and none has come to it for a minute"
         if queue.executors:
             return ""
         *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception

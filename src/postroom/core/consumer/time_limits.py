@@ -1,7 +1,7 @@
 """Enforces time limits.
 
 At half of its limit, an event's stack is logged. At the limit, or when the event is cancelled, an exception is
-raised in the worker. At the hard limit the executor gets no new events, and is killed when its other events have
+raised in the handler. At the hard limit the executor gets no new events, and is killed when its other events have
 ended. If the connection is lost, the executor of an ordered or limited event is killed before another consumer can
 get the event's key.
 """
@@ -40,7 +40,7 @@ def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, l
             _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + kill_after, limit.advice)
 
 
-MIN_MARGIN: Final = 0.4  # seconds in which a worker can react to its soft limit, however close the hard one is
+MIN_MARGIN: Final = 0.4  # seconds in which a handler can react to its soft limit, however close the hard one is
 MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
 MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then no event delays an executor's kill
 
@@ -60,7 +60,7 @@ class TimeLimits:
 
     def enforce(self, executor: ExecutorProcess) -> None:
         """Enforces the time limits in one executor: logs the stack at half of an event's limit, interrupts the
-        worker at the limit or on a cancellation, and ends the executor at the hard limit. Also ends an executor that
+        handler at the limit or on a cancellation, and ends the executor at the hard limit. Also ends an executor that
         starts no events, or holds a key that is about to move to another consumer. The pool calls this ten times a
         second."""
         self._warned = {event for event in self._warned if event.state is InFlightState.RUNNING}
@@ -68,7 +68,7 @@ class TimeLimits:
             return
         running = executor.workload.busy()
         if self._stands_still(executor, running, False) | self._stands_still(executor, running, True):
-            _log.warning("executor %d has events and has started none for 10 s: it is replaced", executor.pid)
+            _log.warning("executor %d has jobs and has started none for 10 s: it is replaced", executor.pid)
             if running:
                 executor.end()
             else:
@@ -107,8 +107,8 @@ class TimeLimits:
         if event is None:
             return False
         _log.warning(
-            "executor %d is killed: the broker is gone, and another consumer may soon start %s or the next event"
-            " of its key; all events that ran there run again, except tasks without acks_late",
+            "executor %d is killed: the broker is gone, and another worker may soon start %s or the next job"
+            " of its key; all jobs that ran there run again, except tasks without acks_late",
             executor.pid,
             name(event.delivery),
         )

@@ -26,7 +26,7 @@ async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served: C
         with suppress(BrokerError):  # the session logs an outage
             waiting = await asyncio.to_thread(_unserved, broker, prefixes, set(served))
             for name in sorted(waiting - warned):
-                log.warning("tasks wait in %s, which has no consumer: start process_queue --queue %s", name, name)
+                log.warning("tasks wait in %s, which has no worker: start process_queue --queue %s", name, name)
             warned = waiting
         await asyncio.sleep(INTERVAL)
 

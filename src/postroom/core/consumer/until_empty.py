@@ -65,7 +65,7 @@ async def report_slow_import(app: str) -> None:
 
 
 class UntilEmpty:
-    """Checks the places of an event in the order in which it passes them: the worker that publishes it, the outbox,
+    """Checks the places of an event in the order in which it passes them: the handler that publishes it, the outbox,
     the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has arrived."""
 
     def __init__(
@@ -104,13 +104,13 @@ class UntilEmpty:
             await asyncio.sleep(CHECK_INTERVAL)
 
     async def _check(self) -> Finished | Unfinished:
-        # Later ticks are left to the next run. Otherwise a worker that is slower than its schedule would never end.
+        # Later ticks are left to the next run. Otherwise a handler that is slower than its schedule would never end.
         if not (late := self._schedules.catching_up()):
             await self._schedules.stop()
         if (unfinished := self._in_consumer()) is not None:
             return unfinished
         if late:
-            return Unfinished(f"the schedules of {in_short(late)} have not published the events that are due")
+            return Unfinished(f"the schedules of {in_short(late)} have not enqueued the jobs that are due")
         names = list(self._deliveries.queues)
         asking = "the outbox"
         try:
@@ -123,7 +123,7 @@ class UntilEmpty:
         except TimeoutError:
             return Unfinished(f"{asking} does not answer")
         except BrokerError as error:
-            return Unfinished(f"the ready events cannot be counted: {error}")
+            return Unfinished(f"the ready jobs cannot be counted: {error}")
         return self._in_consumer() or in_broker
 
     def _in_consumer(self) -> Unfinished | None:
@@ -131,24 +131,24 @@ class UntilEmpty:
         count, and nor do the events behind it."""
         deliveries, queues = self._deliveries, self._deliveries.queues.values()
         if running := {event.delivery.queue for event in deliveries.in_flight.running()}:
-            return Unfinished(f"events of {in_short(sorted(running))} are running", work=True)
+            return Unfinished(f"jobs of {in_short(sorted(running))} are running", work=True)
         if not deliveries.connected:
             return Unfinished(f"{self._broker.url} is unreachable")
         if starting := [queue.name for queue in queues if not queue.executors and not queue.cannot_start]:
-            return Unfinished(f"the workers of {in_short(starting)} are starting", work=True)
+            return Unfinished(f"the handlers of {in_short(starting)} are starting", work=True)
         if waiting := [
             queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
         ]:
             names = in_short([queue.name for queue in waiting])
             can_start = not all(queue.cannot_start for queue in waiting)
-            return Unfinished(f"events of {names} wait for a limit, a batch or an executor", work=can_start)
+            return Unfinished(f"jobs of {names} wait for a limit, a batch or an executor", work=can_start)
         if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
-            return Unfinished(f"events of {in_short(undecided)} may still run in another consumer", work=True)
+            return Unfinished(f"jobs of {in_short(undecided)} may still run in another worker", work=True)
         if time.monotonic() < deliveries.settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.executors for queue in queues)
-            return Unfinished("events are postponed for a limit, or until they can run in isolation", work=can_start)
+            return Unfinished("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
         if deliveries.session.has_undelivered:
-            return Unfinished("events are being moved within the broker")
+            return Unfinished("jobs are being moved within the broker")
         if tasks := deliveries.settlement.tasks.running:
             return Unfinished("retries or dead letters are being stored", ready=len(tasks))
         return None
@@ -158,7 +158,7 @@ class UntilEmpty:
         ``Finished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
         BrokerError."""
         queues = self._deliveries.queues
-        problems = [f"the worker of {name} cannot start" for name in names if not queues[name].executors]
+        problems = [f"the handler of {name} cannot start" for name in names if not queues[name].executors]
         names = [name for name in names if queues[name].executors]
         # A daemon thread, so that a broker which hangs cannot keep the process alive.
         answers = await asyncio.wrap_future(in_background(partial(self._broker.all_figures, names)))
@@ -167,23 +167,23 @@ class UntilEmpty:
             if isinstance(figures, BrokerError):
                 raise figures
             if figures.ready and figures.paused:
-                problems.append(f"{name} is paused and has ready events; to go on: postroom resume {name}")
+                problems.append(f"{name} is paused and has ready jobs; to go on: postroom resume {name}")
             elif figures.ready and (figures.held_for or self._deliveries.holds.seconds_left(queues[name])):
-                return Unfinished(f"events of {name} wait until the hold of a Retry has ended", work=True)
+                return Unfinished(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
             elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:
                 awaiting_retries = backlog.retrying + backlog.behind_retries
                 if figures.ready <= awaiting_retries:
                     continue
                 if backlog.has_timer and backlog.waiting > awaiting_retries:
-                    return Unfinished(f"events of {name} wait for a limit or a debounce", work=True)
+                    return Unfinished(f"jobs of {name} wait for a limit or a debounce", work=True)
                 ready[name] = figures.ready
             elif figures.ready and not await self._are_behind_retries(queues[name], figures):
                 ready[name] = figures.ready
         if not ready:
             return Finished(problems)
         return Unfinished(
-            f"{in_short(list(ready))} has ready events that the broker does not deliver here; another consumer may"
-            " hold their keys or their limit, or an event of their key may wait for its retry",
+            f"{in_short(list(ready))} has ready jobs that the broker does not deliver here; another worker may"
+            " hold their keys or their limit, or a job of their key may wait for its retry",
             ready=sum(ready.values()),
         )
 

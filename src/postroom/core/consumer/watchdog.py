@@ -103,13 +103,13 @@ class Watchdog:
         self.waiting.add(name)
         checks = self._checks[name] = checks + 1
         if checks == MAX_CHECKS:
-            text = "%s holds %d events and none has come here for a minute: subscribing again"
+            text = "%s holds %d jobs and none has come here for a minute: subscribing again"
             log.warning(text, name, owed)
             self._session.resubscribe(name)
         elif checks == 2 * MAX_CHECKS:
             self._give_up(
-                f"{name} holds {owed} events and none has come here for two minutes, even after a new"
-                " subscription: this consumer ends with status 1, for its supervisor to start another"
+                f"{name} holds {owed} jobs and none has come here for two minutes, even after a new"
+                " subscription: this worker ends with status 1, for its supervisor to start another"
             )
 
     async def _owed(self, queue: QueueState) -> int:

@@ -116,7 +116,7 @@ class Workload:
 
     def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
         """Gives events of one queue places on the scoreboard, marks them as running, and returns the message that
-        starts them. The executor then runs ``slots`` of the queue's events at a time. For a batch worker they form
+        starts them. The executor then runs ``slots`` of the queue's events at a time. For a batch handler they form
         one batch."""
         items = []
         place, taken = self._latest_place, self.events
@@ -223,7 +223,7 @@ class Workload:
         return max(limits, key=lambda pair: [math.inf if seconds is None else seconds for seconds in pair])
 
     def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:
-        """Stores the progress that workers have reported, each as (queue, event id, progress)."""
+        """Stores the progress that handlers have reported, each as (queue, event id, progress)."""
         latest = {(queue, event_id): progress for queue, event_id, progress in reports}
         for event in self.events.values():
             key = event.delivery.queue, event.delivery.message.id

@@ -19,17 +19,17 @@ MAX_VALUE_LENGTH: Final = 500  # characters; a longer value is not recorded
 REASONS: Final = {
     "before": "the history does not reach back further",
     "off": "the history is turned off",
-    "pending": "a consumer may not have written its latest attempts yet",
-    "killed": "a consumer was killed, or lost its connection, before it had written its latest attempts",
-    "overflow": "a consumer could not write to the history, or its writes were lost",
-    "unrecorded": "a consumer of an older version of Postroom, or with the history turned off, was running",
+    "pending": "a worker may not have written its latest attempts yet",
+    "killed": "a worker was killed, or lost its connection, before it had written its latest attempts",
+    "overflow": "a worker could not write to the history, or its writes were lost",
+    "unrecorded": "a worker of an older version of Postroom, or with the history turned off, was running",
 }
 
 _FINAL_OUTCOMES: Final = {"consumed": Outcome.SUCCEEDED, "buried": Outcome.FAILED, "dropped": Outcome.DROPPED}
 
 
 class LogLine(Struct, array_like=True, gc=False):
-    """A line that a worker has logged. ``at`` is a Unix time, and ``level`` a name such as ``INFO``."""
+    """A line that a handler has logged. ``at`` is a Unix time, and ``level`` a name such as ``INFO``."""
 
     at: float
     level: str
@@ -40,11 +40,11 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     """An attempt that has ended. This is the stored format, so add new fields at the end, with defaults.
 
     ``ended`` and ``published`` are Unix times, and ``seconds`` is the duration, if it is known. ``attempt`` counts
-    from 1. ``outcome`` is ``consumed``, ``failed`` (it is tried again), ``retried`` (the worker raised ``Retry``),
+    from 1. ``outcome`` is ``consumed``, ``failed`` (it is tried again), ``retried`` (the handler raised ``Retry``),
     ``buried``, ``dropped`` or ``interrupted`` (its process ended, and it runs again without being counted).
     ``host`` and ``pid`` are the consumer's.
 
-    ``parent_queue`` and ``parent_id`` name the event whose worker published this one. The id is empty if that was a
+    ``parent_queue`` and ``parent_id`` name the event whose handler published this one. The id is empty if that was a
     batch. ``fields`` has the values of the queue's ``search_by``. Only a queue with ``keep_details`` has ``payload``,
     ``log`` and ``traceback``.
 

@@ -236,7 +236,7 @@ class Recorder:
     def _lose(self, since: float, until: float, why: str) -> None:
         lost = self._lost
         if lost is None:
-            log.warning("the history lacks some attempts of this consumer: %s", why)
+            log.warning("the history lacks some attempts of this worker: %s", why)
             lost = self._lost = GapRow(new_id(), since, until, "overflow", " ".join(self.queues))
         lost.since, lost.until = min(lost.since, since), max(lost.until, until)
 
@@ -272,6 +272,6 @@ class Recorder:
             if time.monotonic() >= self._warn_at:
                 self._warn_at = time.monotonic() + WARNING_INTERVAL
                 trace = None if isinstance(error, PostroomError) else error
-                log.warning("the history cannot be written, which affects no event: %s", error, exc_info=trace)
+                log.warning("the history cannot be written, which affects no job: %s", error, exc_info=trace)
             return False
         return True

@@ -84,7 +84,7 @@ class Gate:
     # Starts
 
     def take(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
-        """Removes and returns the next events for an executor with room for ``most``, or a batch for a batch worker.
+        """Removes and returns the next events for an executor with room for ``most``, or a batch for a batch handler.
         If none may start yet, the second value is the seconds until it is worth trying again, or None if running
         events must finish first."""
         waiting = self._queue.waiting

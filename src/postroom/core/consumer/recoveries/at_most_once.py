@@ -1,8 +1,8 @@
 """The recovery of a queue whose ``QueuePolicy`` has ``records_starts``, as those of Celery do.
 
 The broker records each start before the event goes to an executor. So an event that may have started always gets the
-header ``CRASHES``, and its worker decides whether it runs again. A redelivered one may still run in another consumer,
-which ``orphans`` finds out.
+header ``CRASHES``, and its handler decides whether it runs again. A redelivered one may still run in another
+consumer, which ``orphans`` finds out.
 """
 
 import asyncio

@@ -13,10 +13,10 @@ from .size import Bounds, Place, PoolSize, declared_bounds, declares_size, sprea
 
 
 class FixedSize(PoolSize):
-    """Each slot of a synchronous worker takes one of the ``threads`` of an executor. A queue that declares no size
+    """Each slot of a synchronous handler takes one of the ``threads`` of an executor. A queue that declares no size
     may use the whole pool, but queues with long events never take its last free thread.
 
-    Under ``postroom worker``, a worker that is no job and declares no size runs one event at a time."""
+    Under ``postroom worker``, a handler that is no job and declares no size runs one event at a time."""
 
     threads: int
     splits_blocked_loops = False
@@ -35,7 +35,7 @@ class FixedSize(PoolSize):
         processes = min(self.processes, max(usable, loops))
         if usable:
             return FixedSize(processes, self.threads, self.is_worker)
-        # Async workers use no threads, but the pool's number of them is their default concurrency.
+        # Async handlers use no threads, but the pool's number of them is their default concurrency.
         return FixedSize(processes, self._capacity // processes, self.is_worker)
 
     def ceiling(self, queue: QueueDeclaration) -> Bounds:
@@ -91,7 +91,7 @@ class FixedSize(PoolSize):
         return max(0, min(self._free, self._capacity - 1 - held_by_long))
 
     def places(self, queue: QueueState) -> list[Place]:
-        if not self.competes(queue):  # async workers stay together
+        if not self.competes(queue):  # async handlers stay together
             return super().places(queue)[: self.bounds(queue).executors]
         able = [executor for executor in self._members if executor.accepts_events]
         return [spread(executor, queue, self.threads - self._busy_threads(executor)) for executor in able]

@@ -42,7 +42,7 @@ class PoolSize(ABC):
     ``bottleneck`` to a queue. ``is_worker`` is true for ``postroom worker``, and false for ``process_queue``."""
 
     threads: int | None = None
-    """The most threads that the synchronous workers of an executor share, or None if each queue has its own."""
+    """The most threads that the synchronous handlers of an executor share, or None if each queue has its own."""
     splits_blocked_loops = True
     """Whether an async queue that blocks the shared event loop may get another pool."""
     yields_after = HELD_SECONDS
@@ -73,12 +73,12 @@ class PoolSize(ABC):
         for pool in pools:
             at_once = self.at_once(queues, pool)
             if at_once > pool.enough_for:
-                text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
+                text = "one executor runs up to %d jobs of %s at a time, but %s, or run fewer jobs in a process"
                 log.warning(text, at_once, in_short([queue.name for queue in queues]), pool.shortage)
 
     def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.
-        Only the kinds of workers that use that pool count."""
+        Only the kinds of handlers that use that pool count."""
         threads = sum(
             self.ceiling(queue).per_executor for queue in queues if pool.for_plain and not queue.kind.is_async
         )
