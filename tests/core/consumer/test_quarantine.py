@@ -34,7 +34,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
         async def arrive(name):
             pool = SimpleNamespace(stopping=False)
             quarantine = Quarantine(pool, executors, deliveries)
-            quarantine.executor = SimpleNamespace(able=True, workload=SimpleNamespace(events={}), alone=True)
+            quarantine.executor = SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
             message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
             quarantine.arrived(in_flight.arrived(Delivery(name, message, 0, 1)))
 
@@ -42,7 +42,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
         await arrive("two")  # while the first waits for others to go back
         assert await soon(lambda: queues["one"].suspects.groups and sent_away == ["two"])
         queues["one"].suspects.groups.clear()
-        executors.all = [SimpleNamespace(alone=True, workload=SimpleNamespace(events={1: "the first"}))]
+        executors.all = [SimpleNamespace(is_quarantine=True, workload=SimpleNamespace(events={1: "the first"}))]
         await arrive("two")  # while the first runs
         assert await soon(lambda: sent_away == ["two", "two"])
         executors.all = []
@@ -59,7 +59,7 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
         deliveries = SimpleNamespace(queues={"one": queue}, active=queue.active, settlement=settlement)
         quarantine = Quarantine(SimpleNamespace(stopping=False), SimpleNamespace(all=[]), deliveries)
-        quarantine.executor = SimpleNamespace(able=True, workload=SimpleNamespace(events={}), alone=True)
+        quarantine.executor = SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
         event = in_flight.arrived(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.arrived(event)
         settlement.cancelled(event, Cancelled(0.0, bury=False))
