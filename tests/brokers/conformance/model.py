@@ -57,9 +57,8 @@ class Model:
         assert event.state in (WAITING, MAYBE), f"delivered while it was {event.state}"
         assert delivery.message.headers == event.headers
         assert now >= event.due - 0.01, "too early"
-        if event.state == WAITING and event.place is not None:
-            ahead = [one for one in self._of(WAITING) if one.place is not None and one.place < event.place]
-            assert not ahead, "delivered before an older one"
+        if event.state == WAITING:
+            assert not self._ahead_of(event), "delivered before an older one"
         if event.crashes:
             assert delivery.returns >= 1, "a return was not counted"
         elif not event.given_back or self._site.can.keeps_positions:
@@ -83,10 +82,15 @@ class Model:
             event.given_back = True
             self._returned(event)
 
-    def unsubscribed(self) -> None:
-        """A waiting event may have been in flight to the consumer. It goes back unseen, and RabbitMQ counts that."""
-        if not self._site.can.keeps_positions:
-            for event in self._of(WAITING):
+    def unsubscribed(self, room: int, now: float) -> None:
+        """An event that was in flight to the consumer goes back unseen, and RabbitMQ counts that as a return.
+
+        ``room`` is the part of the prefetch that the consumer's deliveries have left unused. An event was in flight
+        only if it was due, and if the events ahead of it did not fill that room."""
+        if self._site.can.keeps_positions:
+            return
+        for event in self._of(WAITING):
+            if event.due <= now and len(self._ahead_of(event)) < room:
                 event.unseen_returns += 1
 
     def crashed(self, now: float) -> None:
@@ -151,6 +155,12 @@ class Model:
 
     def _of(self, state: str) -> list[Event]:
         return [event for event in self._events.values() if event.state == state]
+
+    def _ahead_of(self, event: Event) -> list[Event]:
+        """Returns the waiting events that are certain to be delivered before this one."""
+        if event.place is None:
+            return []
+        return [other for other in self._of(WAITING) if other.place is not None and other.place < event.place]
 
     def _returned(self, event: Event) -> None:
         event.state = WAITING

@@ -64,12 +64,17 @@ class History(RuleBasedStateMachine):
             self.told_paused += 1
             self.consumer.wait_paused(self.queue, self.told_paused)
             assert not self.consumer.rest(), "delivered while paused"
+            self.leave()
         else:
             expected = min(count, self.model.certainly_ready())
+            held_before = len(self.in_hand)
             # Room enough, however the broker counts what is in hand against a new limit.
-            self.consumer.subscribe(self.queue, 2 * (len(self.in_hand) + count))
+            prefetch = 2 * (held_before + count)
+            self.consumer.subscribe(self.queue, prefetch)
             self.observe(self.consumer.next(self.queue, expected) if expected else [])
-        self.leave()
+            self.leave()
+            delivered = len(self.in_hand) - held_before
+            self.model.unsubscribed(prefetch - delivered, time.time())
 
     @rule(which=ANY)
     def ack(self, which: int) -> None:
@@ -211,8 +216,6 @@ class History(RuleBasedStateMachine):
     def leave(self) -> None:
         """Unsubscribes, and sees to what came until then."""
         self.consumer.unsubscribe(self.queue)
-        if not self.paused:
-            self.model.unsubscribed()
         self.until_given_back()
 
     def until_given_back(self) -> None:
