@@ -17,7 +17,7 @@ PAUSE = float(os.environ.get("POISON_SECONDS", "0.06"))
 @assign_queue(good, timeout=20, prefetch=500)
 def work(event: dict[str, str]) -> None:
     if event.get("kind") == "poison":
-        record(current_event().id, "bitten")
+        record(f"{current_event().attempt} {time.time()}", "bitten")
         ctypes.string_at(0)
     time.sleep(PAUSE)
     record(current_event().id)
