@@ -105,10 +105,11 @@ def _soak(here: Scene, database: Database, plan: Plan, short: bool, result: Resu
             result.note(others_delay_p99_ms=_sleep(plan.away))
             progress(f"{_waiting(database)} events wait")
             given = time.time()
+            meanwhile = _load(here, port, 20, 0.5)
         back = time.time()
         left = until(lambda: _waiting(database, back) == 0, 120)
         result.at_most("seconds_until_all_is_delivered", time.time() - back if left else 999, 120 if short else 30)
-        requests = load.result()
+        requests = load.result() + meanwhile
         committed = _committed(database)
         until(lambda: _waiting(database) == 0, 60)
         came = {queue: broker.peek(queue, 1_000_000) for queue in QUEUES}
@@ -118,9 +119,13 @@ def _soak(here: Scene, database: Database, plan: Plan, short: bool, result: Resu
     result.at_most("lost", len(committed - set(first)), 0)
     result.at_most("never_committed", len(set(first) - committed), 0)
     result.at_most("out_of_order", _out_of_order(first), 0)
-    _judge(result, "before", [each.took for each in requests if each.at < gone], True)
-    _judge(result, "away", [each.took for each in requests if gone < each.at < given], short)
-    _judge(result, "all", [each.took for each in requests], short)
+    result.at_least("answered_while_away", sum(request.status == 200 for request in meanwhile), 10)
+    if not short:
+        _note_times(result, "before", [request.took for request in requests if request.at < gone])
+        away = _note_times(result, "away", [request.took for request in requests if gone < request.at < given])
+        result.at_most("away_p99_by_median", away, 3)
+        overall = _note_times(result, "all", [request.took for request in requests])
+        result.at_most("all_p99_by_median", overall, 3)
 
 
 def _make_tables(database: Database, environment: Mapping[str, str]) -> None:
@@ -215,13 +220,11 @@ def _out_of_order(came: list[Entry]) -> int:
     return wrong
 
 
-def _judge(result: Result, phase: str, took: list[float], short: bool) -> None:
-    """The slowest hundredth against the middle."""
+def _note_times(result: Result, phase: str, took: list[float]) -> float:
+    """Notes how long the requests took, and returns the ratio of the 99th percentile to the median."""
     percent = quantiles(took, n=100)
     middle, slow = percent[49], percent[98]
     result.note(**{f"{phase}_median_ms": round(middle * 1000, 2), f"{phase}_p99_ms": round(slow * 1000, 2)})
     result.note(**{f"{phase}_slowest_ms": round(max(took) * 1000, 2)})
-    if not short:
-        result.at_most(f"{phase}_p99_by_median", slow / middle, 3)
-    else:
-        result.note(**{f"{phase}_p99_by_median": round(slow / middle, 2)})
+    result.note(**{f"{phase}_p99_by_median": round(slow / middle, 2)})
+    return slow / middle

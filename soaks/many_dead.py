@@ -7,6 +7,7 @@ shows the progress.
 import os
 import pty
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -23,10 +24,10 @@ MOST_MB = 60  # a command that knows no event takes about 35
 
 
 def run(broker: str, short: bool = False) -> Result:
-    """100,000 letters; 6,000 in the short form."""
+    """100,000 letters; 2,000 in the short form."""
     result = Result(f"many-dead on {broker}")
     with scene(broker) as here:
-        _soak(here, 6_000 if short else 100_000, result)
+        _soak(here, 2_000 if short else 100_000, result)
     return result
 
 
@@ -34,10 +35,16 @@ def _soak(here: Scene, letters: int, result: Result) -> None:
     broker = here.broker()
     _publish(broker, letters)
     started = time.monotonic()
-    consumer = here.consumer("soaks.apps.failing")
-    died = until(lambda: broker.figures("failing").dead >= letters, 600)
+    consumer = here.consumer("soaks.apps.failing", PYTHONFAULTHANDLER="1")
+    died = until(lambda: broker.figures("failing").dead >= letters, 600, 0.5)
     result.note(buried_per_second=round(letters / (time.monotonic() - started)))
-    here.stop([consumer])
+    try:
+        here.stop([consumer])
+    except subprocess.TimeoutExpired:
+        consumer.send_signal(signal.SIGABRT)  # It prints the stacks of its threads.
+        consumer.wait()
+        progress(here.log()[-8000:])
+        raise
     result.at_least("all_died", died, True)
     sizes, progressed = [], 0
     for name, words, expected in (

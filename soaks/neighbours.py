@@ -37,7 +37,7 @@ from testbed.postgres import OWNER, Postgres
 from testbed.rabbit import free_ports, kill_group
 from testbed.result import Result, progress
 from testbed.scene import Scene, database_of, scene, until
-from testbed.waiting import STARTING, answers, eventually
+from testbed.waiting import PATIENCE, STARTING, answers, eventually
 
 APP = "soaks.apps.neighbours"
 SECONDS = 40.0
@@ -69,17 +69,18 @@ class Watched(Struct):
 
 
 def run(short: bool = False, row: str | None = None, seconds: float | None = None) -> Result:
-    """``seconds`` is the length of each row, from the start of its first job."""
+    """``seconds`` is the length of each row, from the start of its first job. The short form may share its machine,
+    so it judges no times: every urgent job and a job of every kind must start while the backlog lasts."""
     if seconds is None:
         seconds = SHORT_SECONDS if short else SECONDS
     result = Result("neighbours")
     for name in ROWS:
         if row in (None, name):
-            _play(result, name, seconds)
+            _play(result, name, seconds, short)
     return result
 
 
-def _play(result: Result, row: str, seconds: float) -> None:
+def _play(result: Result, row: str, seconds: float, short: bool) -> None:
     with ExitStack() as stack:
         partners = stack.enter_context(serving_partners())
         here = stack.enter_context(scene("postgresql"))
@@ -104,7 +105,9 @@ def _play(result: Result, row: str, seconds: float) -> None:
         with visitors.visiting():
             watched = _watch(partners, count_connections, seconds)
             done = len(here.effects("done"))
-        _wait_for_urgent_jobs(here)
+        _wait_for_urgent_jobs(here, PATIENCE if short else LONGEST_URGENT_WAIT + 1)
+        if short:
+            until(lambda: not _never_started(here), PATIENCE, 0.5)
         urgent_waits = _urgent_waits(here)
         exited = _kill([backlog, *workers])
 
@@ -113,9 +116,14 @@ def _play(result: Result, row: str, seconds: float) -> None:
         result.at_most(f"{row}_processes_that_exited", exited, 0)
         _check_site(result, row, visitors)
         result.at_least(f"{row}_urgent_jobs", len(urgent_waits), 1)
-        result.at_most(f"{row}_slowest_urgent_start", max(urgent_waits, default=0), LONGEST_URGENT_WAIT)
         _check_failures(result, row, here)
-        _check_turns(result, row, here, watched)
+        if short:
+            result.at_most(f"{row}_urgent_jobs_not_started", len(_waiting_urgent_jobs(here)), 0)
+            result.at_most(f"{row}_kinds_shut_out", len(_never_started(here)), 0)
+        else:
+            result.at_most(f"{row}_longest_web_wait", max(visitors.waits, default=0), LONGEST_WEB_WAIT)
+            result.at_most(f"{row}_slowest_urgent_start", max(urgent_waits, default=0), LONGEST_URGENT_WAIT)
+            _check_turns(result, row, here, watched)
         _report_misses(result, row, here)
 
 
@@ -159,9 +167,18 @@ def _watch(partners: Partners, count_connections: Callable[[], int], seconds: fl
     return Watched(began, now, peak)
 
 
-def _wait_for_urgent_jobs(here: Scene) -> None:
+def _wait_for_urgent_jobs(here: Scene, seconds: float) -> None:
     """Waits until the last urgent job has started, or is clearly late."""
-    until(lambda: len(here.effects("urgent-starts")) >= len(here.effects("urgent-asked")), LONGEST_URGENT_WAIT + 1)
+    until(lambda: not _waiting_urgent_jobs(here), seconds)
+
+
+def _waiting_urgent_jobs(here: Scene) -> set[str]:
+    return set(here.effects("urgent-asked")) - {line.split()[0] for line in here.effects("urgent-starts")}
+
+
+def _never_started(here: Scene) -> set[str]:
+    """Returns the kinds of which no job has started."""
+    return {kind.name for kind in KINDS} - {line.split()[0] for line in here.effects("starts")}
 
 
 def _urgent_waits(here: Scene) -> list[float]:
@@ -184,7 +201,6 @@ def _kill(processes: list[subprocess.Popen[bytes]]) -> int:
 def _check_site(result: Result, row: str, visitors: Visitors) -> None:
     result.at_least(f"{row}_answered_requests", len(visitors.waits), 1)
     result.at_most(f"{row}_refused_requests", len(visitors.refusals), 0)
-    result.at_most(f"{row}_longest_web_wait", max(visitors.waits, default=0), LONGEST_WEB_WAIT)
     if visitors.refusals:
         progress(f"{row}: the site's errors were {dict(Counter(visitors.refusals))}")
 
