@@ -9,18 +9,15 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-SLICE = 1  # bytes in a write of a sliced way
-
 
 class Way:
     """One direction of all connections. ``latency``: seconds that each piece takes. ``held``: nothing passes, and
-    nobody is told. ``sliced``: one byte a write. ``cut_after``: after so many more bytes, which may end within a
+    nobody is told. ``cut_after``: after so many more bytes, which may end within a
     frame, the connection is reset. ``tap`` is called with each piece that arrives."""
 
     def __init__(self) -> None:
         self.latency = 0.0
         self.held = False
-        self.sliced = False
         self.cut_after: int | None = None
         self.tap: Callable[[bytes], None] | None = None
 
@@ -165,9 +162,8 @@ async def _forward(
             if way.cut_after is not None:
                 data = data[: way.cut_after]
                 way.cut_after -= len(data)
-            for start in range(0, len(data), SLICE if way.sliced else len(data) or 1):
-                writer.write(data[start : start + SLICE] if way.sliced else data)
-                await writer.drain()
+            writer.write(data)
+            await writer.drain()
             if way.cut_after == 0:
                 way.cut_after = None
                 reset()

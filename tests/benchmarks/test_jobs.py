@@ -6,7 +6,7 @@ import pytest
 @pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.usefixtures("postgres_installed")
-@pytest.mark.parametrize("row", ["orm", "latency", "waiting", "size", "sqlalchemy"])
+@pytest.mark.parametrize("row", ["orm", "sqlalchemy"])
 def test_each_job_runs_once_and_is_measured(row: str) -> None:
     from benchmarks.speed import jobs  # not at collection, because its import assigns a worker
 

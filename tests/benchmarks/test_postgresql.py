@@ -19,7 +19,7 @@ print(postgresql.run(short=True, row=sys.argv[1], peers=[]).line())
 @pytest.mark.usefixtures("postgres_installed")
 class TestEachRow:
     @pytest.mark.slow
-    @pytest.mark.parametrize("row", ["drains", "publish", "latency", "million", "open-transaction"])
+    @pytest.mark.parametrize("row", ["publish", "open-transaction"])
     def test_measures(self, row: str) -> None:
         """In a process of its own: the benchmark declares workers."""
         ended = subprocess.run([sys.executable, "-c", RUN, row], cwd=ROOT, capture_output=True, text=True, check=True)

@@ -330,6 +330,28 @@ def test_a_publish_into_a_dead_connection_is_unknown_in_time(
     assert time.monotonic() - started < 5
 
 
+def test_a_publish_that_is_cut_within_its_frame_is_not_confirmed(rabbit_node, proxy, queue):
+    with closing(RabbitMQBroker(proxy.through(rabbit_node.url), None)) as broker:
+        broker.publish(queue, [message()], 0, 30)
+        proxy.up.cut_after = 1000
+        with pytest.raises(PublishUnknown):
+            broker.publish(queue, [message(b"0" * 10_000)], 0, 30)
+        broker.publish(queue, [message()], 0, 30)
+        assert broker.purge(queue) == 2
+
+
+@pytest.mark.slow
+def test_a_consumer_leaves_a_silent_connection_and_subscribes_again(distant, broker, proxy, queue):
+    broker.publish(queue, [message()], 0, 30)
+    with closing(Consumer(distant)) as consumer:
+        (before,) = consumer.take(queue, 1)
+        proxy.hold()
+        consumer.wait_lost()
+        proxy.heal()
+        (after,) = consumer.next(queue, 1)
+    assert after.message.id == before.message.id
+
+
 @pytest.mark.slow
 def test_a_full_queue_refuses_and_the_error_names_which(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str

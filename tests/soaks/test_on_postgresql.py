@@ -1,0 +1,28 @@
+"""The short forms of the soaks on PostgreSQL."""
+
+import pytest
+
+from testbed.installed import require_program
+from tests.soaks.short_forms import ON_POSTGRESQL, holds
+
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.usefixtures("postgres_installed")]
+
+
+@pytest.mark.parametrize("case", ON_POSTGRESQL)
+def test_the_short_form_holds(case):
+    holds(case, "postgresql")
+
+
+def test_activity_is_counted_in_the_brokers_database():
+    holds("activity", "postgresql", database="postgres")
+
+
+def test_the_rules_and_queries_find_their_metrics():
+    require_program("prometheus", "prometheus")
+    holds("deploy", "postgresql")
+
+
+@pytest.mark.usefixtures("pgbouncer_installed")
+@pytest.mark.parametrize("row", ["one", "three-pgbouncer"])
+def test_a_worker_harms_no_neighbour(row):
+    holds("neighbours", row=row)
