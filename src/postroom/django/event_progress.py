@@ -81,6 +81,7 @@ def shown(queue: str, event_id: str, status: EventStatus) -> SafeString:
     fraction = 1.0 if status.outcome == "succeeded" else status.progress and status.progress.fraction
     context = {
         "queue": queue,
+        "job_id": event_id,
         "event_id": event_id,
         "status": status,
         "progress": progress(status.progress).removeprefix(UNKNOWN),

@@ -112,11 +112,11 @@ def test_the_tag_and_the_template_have_names_for_jobs(
     db: None, client: Client, settings: Any, tmp_path: Path
 ) -> None:
     (tmp_path / "postroom").mkdir()
-    (tmp_path / "postroom" / "job_progress.html").write_text("our own progress")
+    (tmp_path / "postroom" / "job_progress.html").write_text("progress of {{ job_id }}")
     settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
     request = client.get("/page/").wsgi_request
     template = Template('{% load postroom %}{% job_progress "exports" "7" %}')
-    assert "our own progress" in template.render(RequestContext(request))
+    assert "progress of 7" in template.render(RequestContext(request))
 
 
 def test_mistakes(db: None, client: Client, settings: Any) -> None:
