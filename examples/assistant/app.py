@@ -15,7 +15,7 @@ from fastapi import Depends, FastAPI, Header, HTTPException
 from fastapi.responses import FileResponse, StreamingResponse
 from pydantic import BaseModel, Field, SecretStr
 
-from postroom import Schedules, around_consume, around_publish, configure, cron, current_event, job, write_output
+from postroom import Schedules, around_consume, around_publish, configure, cron, current_job, job, write_output
 from postroom.errors import DeclarationError, JobFailed, PostroomError
 
 configure(
@@ -42,9 +42,9 @@ def send_context(queue: str, messages: list[Any]) -> Iterator[None]:
 
 
 @around_consume
-def restore_context(queue: str, events: tuple[Any, ...]) -> Iterator[None]:
+def restore_context(queue: str, jobs: tuple[Any, ...]) -> Iterator[None]:
     for name, variable in CONTEXT.items():
-        variable.set(events[0].headers.get(name, "-"))
+        variable.set(jobs[0].headers.get(name, "-"))
     yield
 
 
@@ -83,7 +83,7 @@ async def mock_model(question: Question, fails: bool) -> AsyncIterator[str]:
 @job(fair_by="tenant", keep_results=86400, backoff=1)
 async def answer(tenant: str, question: Question) -> None:
     log.info("answering %r", question)
-    fails = "flaky" in question.text and current_event().attempt == 1
+    fails = "flaky" in question.text and current_job().attempt == 1
     async for token in mock_model(question, fails):
         write_output(token)
 
@@ -119,7 +119,7 @@ def page() -> FileResponse:
 @app.post("/{tenant}/questions", status_code=202)
 async def ask(tenant: Tenant, question: Question) -> str:
     answer_id = uuid4().hex
-    await answer.with_options(event_id=f"{tenant}-{answer_id}").aenqueue(tenant, question)
+    await answer.with_options(job_id=f"{tenant}-{answer_id}").aenqueue(tenant, question)
     return answer_id
 
 
