@@ -138,6 +138,7 @@ WELCOME = """
   Sign in as {email} with the password {password}
 
   Try: invite hundreds of people at once, and watch their mails go out under People.
+       Whoever has not joined after {patience} gets a reminder. See the flows that wait at {url}queues/flows/
        Open a second browser, as {friend} with the same password: what one writes, the other sees at once.
        Write @grace in a channel. If she does not have the chat open, she gets a mail after {wait}. Answer
        that in the mailbox, and the answer is in the channel.{faster}
@@ -148,7 +149,7 @@ WELCOME = """
        Open {url}mistake/, which fails, or enter setTimeout(() => oops()) in the browser's console.
        Both are then at {url}errors/
        Open {url}slow/, and see at {url}slow-queries/ why it is slow.
-       Change a worker, {workers} for example, and save it: the new code runs at once.
+       Change a job, in {jobs} for example, and save it: the new code runs at once.
        The queues: CHAT_DIR={folder} {python} {manage} postroom queues
 
   The data is in {folder}. Ctrl-C stops everything.
@@ -166,14 +167,19 @@ def _welcome(folder: Path) -> str:
         url=os.environ["CHAT_URL"],
         email=EMAIL,
         friend=FRIEND,
-        wait=f"{wait / 60:.0f} minutes" if wait >= 120 else f"{wait:g} seconds",
+        wait=_duration(wait),
+        patience=_duration(settings.REMIND_AFTER),
         faster=faster if wait >= 120 else "",
         password=PASSWORD,
         folder=folder,
         python=_short(Path(sys.executable)),
         manage=_short(HERE / "manage.py"),
-        workers=_short(HERE / "teams" / "workers.py"),
+        jobs=_short(HERE / "teams" / "jobs.py"),
     )
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds / 60:.0f} minutes" if seconds >= 120 else f"{seconds:g} seconds"
 
 
 def _short(path: Path) -> Path:
@@ -216,7 +222,7 @@ def _prepare(folder: Path) -> None:
     call_command("migrate", verbosity=0)
     is_empty = not Team.objects.exists()
     connections.close_all()
-    # The demo data publishes events, which a background thread writes to the folder after the commit. In this process
+    # The demo data enqueues jobs, which a background thread writes to the folder after the commit. In this process
     # that thread could still create files while the folder is being deleted.
     if is_empty and subprocess.call([sys.executable, "manage.py", "seed_demo"], cwd=HERE, process_group=0) != 0:
         raise Failed("the demo data could not be created")

@@ -102,6 +102,17 @@ def test_from_sign_up_to_five_hundred_invitations(start: Callable[..., Run], bro
     assert run.files() == []
 
 
+@pytest.mark.slow
+def test_a_guest_who_does_not_join_is_reminded(start: Callable[..., Run], broker: list[str]) -> None:
+    run = start("--port", str(free_ports(1)[0]), *broker, CHAT_REMIND_AFTER="10")
+    browser = Browser(run.url)
+    browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
+    browser.post("/t/babbage/invite/", addresses="guest@example.com")
+    eventually(lambda: "follow_up" in browser.get("/queues/flows/"))
+    eventually(lambda: ">reminded<" in browser.get("/t/babbage/people/"))
+    eventually(lambda: mails_to(browser, "guest@") == 2)
+
+
 @contextlib.contextmanager
 def sqlite_away(run: Run) -> Iterator[None]:
     """Somebody else keeps the broker's file to himself."""
@@ -130,8 +141,8 @@ def at_once(post: Callable[[int], tuple[str, float]]) -> str:
     return answers[-1][0]
 
 
-SOON = {"CHAT_PUSH_AFTER": "1", "CHAT_MAIL_AFTER": "3"}
-"""Grace gets her mail while the test waits."""
+SOON = {"CHAT_PUSH_AFTER": "1", "CHAT_MAIL_AFTER": "3", "CHAT_REMIND_AFTER": "86400"}
+"""Grace gets her mail while the test waits, and no guest gets a reminder."""
 
 
 def go_on(run: Run, away: "contextlib.AbstractContextManager[None]") -> None:

@@ -3,7 +3,7 @@
 CHAT_DIR: the data folder, with the database, the queues and the secret key. CHAT_URL: the web server's address, for
 links in mails. CHAT_LIVE_PORT: the port of the live server. CHAT_SMTP_PORT: the port of the mail server.
 CHAT_SMTP_DELAY: the seconds that it takes for each mail. CHAT_LMTP_PORT: the port where the chat receives answers.
-CHAT_PUSH_AFTER and CHAT_MAIL_AFTER: see PUSH_AFTER below.
+CHAT_PUSH_AFTER and CHAT_MAIL_AFTER: see PUSH_AFTER below. CHAT_REMIND_AFTER: see REMIND_AFTER.
 POSTROOM_BROKER overrides POSTROOM below.
 """
 
@@ -61,6 +61,9 @@ EMAIL_UNSUBSCRIBE_URL = f"{CHAT_URL}/unsubscribe/"
 PUSH_AFTER = float(os.environ.get("CHAT_PUSH_AFTER", "120"))
 MAIL_AFTER = float(os.environ.get("CHAT_MAIL_AFTER", "900"))
 
+# Seconds that people have to accept an invitation. Then they get one reminder. A real chat would wait for days.
+REMIND_AFTER = float(os.environ.get("CHAT_REMIND_AFTER", "120"))
+
 LMTP_PORT = int(os.environ.get("CHAT_LMTP_PORT", "8024"))
 LIVE_PORT = int(os.environ.get("CHAT_LIVE_PORT", "8001"))
 
@@ -70,7 +73,7 @@ POSTROOM = {
     "LIVE_AUDIENCES": "teams.live.audiences",
     "LIVE_QUEUES": "teams.live.queues",
     "LIVE_URL": f":{LIVE_PORT}/live/",
-    "PROGRAMS": {  # what `manage.py postroom run` starts beside the workers
+    "PROGRAMS": {  # what `manage.py postroom run` starts beside the worker
         "web": ["python", "manage.py", "runserver", "--skip-checks", CHAT_URL.partition("//")[2]],
         "mails": (
             f"python -m mail.catcher {shlex.quote(str(MAIL_STORE))} --port {EMAIL_PORT}"
@@ -134,7 +137,7 @@ TEMPLATES = [
     },
 ]
 
-# The web server and the workers write to the same file. With WAL readers do not wait, with IMMEDIATE writers do.
+# The web server and the worker write to the same file. With WAL readers do not wait, with IMMEDIATE writers do.
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",

@@ -1,4 +1,4 @@
-"""A page that fails, and has a worker fail too, to see both at /errors/. And a slow one, to see why at
+"""A page that fails, and has a job fail too, to see both at /errors/. And a slow one, to see why at
 /slow-queries/."""
 
 from django.db import connection

@@ -1,4 +1,4 @@
-"""A worker with a mistake."""
+"""A handler with a mistake."""
 
 from mistakes.queues import mistakes
 from postroom import assign_queue

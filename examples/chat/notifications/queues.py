@@ -1,4 +1,4 @@
-"""Both events wait before a worker gets them. Only then it looks who has not read the message yet."""
+"""Both events wait before a handler gets them. Only then it looks who has not read the message yet."""
 
 from dataclasses import dataclass
 

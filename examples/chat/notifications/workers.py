@@ -21,7 +21,7 @@ CONTEXT, LONGEST = 3, 50
 """A mail shows so many messages above the first one that is for its reader, and so many from there on."""
 
 
-# Each worker runs in a transaction (`once`): if it is killed, either all has happened, or it runs again.
+# Each handler runs in a transaction (`once`): if it is killed, either all has happened, or it runs again.
 @assign_queue(push_unread, once=True)
 def push_what_is_unread(event: Posted) -> None:
     message = Message.objects.select_related("author", "channel__team").filter(pk=event.message).first()

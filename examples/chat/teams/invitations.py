@@ -1,18 +1,14 @@
-"""Invites many people with one transaction and one publish."""
+"""Invites many people with one transaction and one job."""
 
 from dataclasses import dataclass
 from datetime import timedelta
 from email.utils import make_msgid
 
-from django.conf import settings
-from django.core.mail import EmailMessage, get_connection
 from django.db import transaction
-from django.template.loader import render_to_string
-from django.urls import reverse
 from django.utils import timezone
 
 from accounts.models import User
-from teams import tokens
+from teams.jobs import send_invitations
 from teams.models import Invitation, Team
 
 AN_HOUR = 5000  # mails that one member may request per hour
@@ -52,17 +48,8 @@ def invite(team: Team, member: User, addresses: list[str]) -> Result:
             [invitation for invitation in wanted if invitation.email in known],
             ["invited_by", "queued", "refused", "message_id"],
         )
-        # Part of the transaction: the mails are sent only if it commits, even if the broker is unavailable now.
-        get_connection().send_messages([_mail(invitation) for invitation in wanted])
+        if wanted:
+            # Part of the transaction: the job runs only if it commits, even if the broker is unavailable now.
+            send_invitations.enqueue([invitation.pk for invitation in wanted])
     in_team = sum(email in members for email in addresses)
     return Result(len(wanted), in_team, len(addresses) - len(wanted) - in_team)
-
-
-def _mail(invitation: Invitation) -> EmailMessage:
-    link = settings.CHAT_URL + reverse("join", args=[tokens.make(invitation)])
-    return EmailMessage(
-        f"{invitation.invited_by.name} invites you to {invitation.team.name}",
-        render_to_string("mail/invite.txt", {"invitation": invitation, "link": link}),
-        to=[invitation.email],
-        headers={"Message-ID": invitation.message_id},
-    )

@@ -26,7 +26,7 @@ def audiences(request: HttpRequest, scope: dict[str, str]) -> list[str]:
 
 
 def queues(request: HttpRequest) -> list[Queue[Written]]:
-    """Everybody may write. The worker checks in which channels."""
+    """Everybody may write. The handler checks in which channels."""
     return [message_sender]
 
 
@@ -59,7 +59,7 @@ def channel_made(channel: Channel) -> None:
 
 
 def people_changed(team: Team) -> None:
-    """Somebody joined, or an invitation was sent or refused."""
+    """Somebody joined, or an invitation was sent, refused or repeated."""
     send_event({"type": "people"}, to=f"team:{team.pk}", key="people")
 
 

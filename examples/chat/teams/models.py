@@ -90,6 +90,7 @@ class Invitation(models.Model):
     message_id = models.CharField(max_length=100, blank=True, db_index=True)  # of that mail
     sent = models.DateTimeField(null=True)
     refused = models.CharField(max_length=300, blank=True)  # the mail server's answer
+    reminded = models.DateTimeField(null=True)
     accepted = models.DateTimeField(null=True)
 
     class Meta:
@@ -97,9 +98,16 @@ class Invitation(models.Model):
         indexes = (models.Index(fields=("invited_by", "queued")),)
 
     @property
+    def flow_id(self) -> str:
+        """The id of the flow that waits for its acceptance."""
+        return f"invitation-{self.pk}"
+
+    @property
     def state(self) -> str:
         if self.accepted:
             return "joined"
         if self.refused:
             return "refused"
+        if self.reminded:
+            return "reminded"
         return "sent" if self.sent else "waiting"

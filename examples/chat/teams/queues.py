@@ -1,4 +1,4 @@
-"""What people write in the browser waits here for its worker."""
+"""What people write in the browser waits here for its handler."""
 
 from dataclasses import dataclass
 

@@ -15,10 +15,12 @@ from django.views.decorators.http import require_GET, require_POST
 
 from accounts.forms import NewPassword
 from accounts.models import User
+from postroom import notify_flow
 from postroom.live import revoke
 from postroom.processors.presence.status import hidden, hide, online, show
 from teams import forms, invitations, live, tokens
 from teams.conversation import TOO_LONG, grouped, mark_read, say, with_unread
+from teams.jobs import follow_up
 from teams.models import Channel, Invitation, Membership, Team
 
 MESSAGES_A_PAGE = 60
@@ -204,6 +206,7 @@ def _joined(request: HttpRequest, invitation: Invitation, user: User) -> HttpRes
     with transaction.atomic():
         Membership.objects.get_or_create(team=invitation.team, user=user)
         Invitation.objects.filter(pk=invitation.pk).update(accepted=timezone.now())
+        notify_flow(follow_up, invitation.flow_id, "accepted")
         live.people_changed(invitation.team)
         revoke(user.pk)  # the user's other pages get a token with the new team
     messages.success(request, f"Welcome to {invitation.team.name}!")

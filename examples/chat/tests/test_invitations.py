@@ -10,6 +10,7 @@ from django.utils import timezone
 
 from accounts.models import User
 from teams import addresses, invitations, tokens
+from teams.jobs import follow_up, send_invitations
 from teams.models import Invitation
 
 INVITE = "/t/babbage/invite/"
@@ -27,18 +28,19 @@ def test_addresses_as_people_paste_them():
 
 
 @pytest.mark.medium
-def test_bad_ones_stay_to_be_mended(as_ada, team, mailoutbox):
+def test_bad_ones_stay_to_be_mended(as_ada, team, mailoutbox, postroom):
     answer = as_ada.post(INVITE, {"addresses": "bob@example.com\nada@example.com\nnobody<b>\nbob@example.com"})
     content = answer.content.decode()
     assert "1 invitation on the way" in content
     assert "1 is in the team already" in content
     assert "1 not valid: correct it" in content
     assert "nobody&lt;b&gt;</textarea>" in content
+    postroom.drain(timeouts=False)
     assert [mail.to for mail in mailoutbox] == [["bob@example.com"]]
 
 
 @pytest.mark.medium
-def test_five_hundred_cost_a_handful_of_queries(as_ada, team, mailoutbox):
+def test_five_hundred_cost_a_handful_of_queries(as_ada, team, mailoutbox, postroom):
     guests = "\n".join(f"guest{number}@example.com" for number in range(500))
     with CaptureQueriesContext(
         connection,
@@ -46,9 +48,11 @@ def test_five_hundred_cost_a_handful_of_queries(as_ada, team, mailoutbox):
         answer = as_ada.post(INVITE, {"addresses": guests})
     assert b"500 invitations on the way" in answer.content
     assert len(queries) < 25
-    assert len(mailoutbox) == 500
     assert b"500 were invited before" in as_ada.post(INVITE, {"addresses": guests}).content
+    [arguments] = postroom.published(send_invitations)
+    send_invitations(**arguments)  # drain() would also run the 500 flows
     assert len(mailoutbox) == 500
+    assert len(postroom.published(follow_up)) == 500
 
 
 @pytest.mark.medium
@@ -65,17 +69,20 @@ def test_limits(as_ada, team, ada):
     assert b"1 invitation on the way" in as_ada.post(INVITE, {"addresses": "bob@example.com"}).content
 
 
-def test_who_was_refused_may_be_invited_again(team, ada, mailoutbox):
+def test_who_was_refused_may_be_invited_again(team, ada, mailoutbox, postroom):
     invitations.invite(team, ada, ["bob@example.com"])
+    postroom.drain(timeouts=False)
     assert invitations.invite(team, ada, ["bob@example.com"]) == invitations.Result(0, 0, 1)
     Invitation.objects.update(refused="550 no such mailbox")
     assert invitations.invite(team, ada, ["bob@example.com"]).queued == 1
     assert Invitation.objects.get().state == "waiting"
+    postroom.drain(timeouts=False)
     assert len({mail.message()["Message-ID"] for mail in mailoutbox}) == 2
 
 
-def test_mail_and_join(client, team, ada, mailoutbox):
+def test_mail_and_join(client, team, ada, mailoutbox, postroom):
     invitations.invite(team, ada, ["bob@example.com"])
+    postroom.drain(timeouts=False)
     [mail] = mailoutbox
     assert mail.subject == "Ada invites you to Babbage & Co"
     link = re.search(r"http://[^/]+(/join/\S+)", mail.body)[1]
@@ -88,6 +95,28 @@ def test_mail_and_join(client, team, ada, mailoutbox):
     assert bob in team.members.all()
     assert Invitation.objects.get().state == "joined"
     assert client.get(link).status_code == 410
+
+
+def test_only_a_guest_who_got_the_mail_and_has_not_joined_is_reminded_once(client, team, ada, mailoutbox, postroom):
+    invitations.invite(team, ada, ["bob@example.com", "bounce@example.com", "eve@example.com"])
+    postroom.drain(timeouts=False)
+    bob, bounce, eve = Invitation.objects.order_by("email")
+    Invitation.objects.exclude(pk=bounce.pk).update(sent=timezone.now())
+    Invitation.objects.filter(pk=bounce.pk).update(refused="550 no such mailbox")
+
+    client.post(f"/join/{tokens.make(bob)}/", {"name": "Bob", "password": "difference engine"})
+    postroom.drain(timeouts=False)
+    assert follow_up.status(bob.flow_id).state == "done"
+    assert follow_up.status(eve.flow_id).state != "done"
+
+    mailoutbox.clear()
+    postroom.drain()
+    [reminder] = mailoutbox
+    assert reminder.to == ["eve@example.com"]
+    assert reminder.subject == "Reminder: Ada invites you to Babbage & Co"
+    assert tokens.invitation_of(re.search(r"/join/(\S+)/", reminder.body)[1]) == eve
+    assert [guest.state for guest in Invitation.objects.order_by("email")] == ["joined", "refused", "reminded"]
+    assert follow_up.status(eve.flow_id).state == "done"
 
 
 def test_join_with_an_account(client, team, ada, make_user):

@@ -32,7 +32,7 @@ def smtp(store, settings):
 def test_the_server_s_answers_are_shown_under_people(smtp, store, team, as_ada, postroom):
     as_ada.post("/t/babbage/invite/", {"addresses": "bob@example.com bounce@example.com busy@example.com"})
     assert as_ada.get("/t/babbage/people/").context["counts"]["waiting"] == 3
-    drained = postroom.drain(raises=False)
+    drained = postroom.drain(raises=False, timeouts=False)
     assert (drained.failed, drained.buried) == (1, 1)
     page = as_ada.get("/t/babbage/people/")
     assert page.context["counts"] == {"joined": 0, "refused": 1, "sent": 2, "waiting": 0, "total": 3}
