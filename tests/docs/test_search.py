@@ -57,7 +57,8 @@ def first_results(page, question):
 def test_questions_find_their_page_and_no_page_for_contributors(built_site, site_url, browser):
     locations = {section["location"] for section in json.loads((built_site / "search.json").read_text())["items"]}
     assert "tutorial.html" in locations
-    assert not locations & {"architecture.html", "contributing.html", "benchmarks.html", "soaks.html"}
+    for name in ("architecture", "contributing", "benchmarks", "soaks"):
+        assert f"{name}.html" not in locations
 
     page = browser.new_page()
     page.set_default_timeout(PATIENCE * 1000)
