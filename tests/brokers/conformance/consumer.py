@@ -229,7 +229,7 @@ class _Listener:
             consumer._paused.append(queue)
 
     def on_hold(self, queue: str, seconds: float) -> None:
-        self.paused(queue)
+        self.on_pause(queue)
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         with self._noted() as consumer:

@@ -58,7 +58,7 @@ def test_a_notification_that_is_stored_just_after_the_end_leaves_no_row(postroom
     notify_flow("shop", event, "paid", 2)
     postroom.drain()
     assert (stale, event_status("shop", event).result) == ([], 1)
-    assert not results("shop").items(event, "?paid", 1, 10)
+    assert not [row for row in results("shop").steps_of(event) if row.step == "?paid"]
 
 
 def test_a_timeout_that_a_drain_has_held_back_comes_in_the_next(postroom):
