@@ -384,6 +384,7 @@ def test_an_event_that_gets_no_connection_is_put_off(app: Ledger) -> None:
 
 
 @pytest.mark.medium
+@pytest.mark.filterwarnings("error:.*generator object:pytest.PytestUnraisableExceptionWarning")
 @blocking
 def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
     """At each call in turn. The only connection must come back without the help of the garbage collector."""
@@ -419,5 +420,6 @@ def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
             copy_context().run(book, 2 * strike + 1, 0)
     finally:
         gc.enable()
+    gc.collect()  # ends the generators that were interrupted
     assert strike > 30
     assert app.entries() == sorted(int(each) for (each,) in app.sql("SELECT event_id FROM postroom_inbox"))

@@ -17,7 +17,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -249,8 +249,11 @@ def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
     try:
         yield
     finally:
-        _chosen.reset(chosen)
-        _entries.reset(entries)
+        # If a time limit strikes in contextlib, the garbage collector ends this generator, perhaps in another
+        # context. The values are then in the context of the interrupted job, which no other job uses.
+        with suppress(ValueError):
+            _chosen.reset(chosen)
+            _entries.reset(entries)
 
 
 def for_thread(act: Callable[[], T], uses: Sequence[Use]) -> Callable[[], T]:
