@@ -108,6 +108,8 @@ class Model:
                 self._replace(job, job.overtaken_by)
             else:
                 self._join(job)
+            if job in self.waiting and self.now < job.due:  # A retry has a time of its own, which ends the debounce.
+                self.quiet_at.pop(job.key, None)
 
     def merge_arrived(self):
         while self.arrived:
