@@ -1,6 +1,8 @@
 """Work in a forked child, with whatever the parent had open."""
 
+import faulthandler
 import os
+import signal
 import time
 import traceback
 from collections.abc import Callable, Iterator
@@ -16,9 +18,12 @@ def in_fork(work: Callable[[], None]) -> Iterator[None]:
     """Runs ``work`` in a fork of this process beside the body; afterwards, raises what went wrong in it."""
     with TemporaryDirectory() as folder:
         trouble = Path(folder, "trouble")
+        stacks = Path(folder, "stacks")
+        stacks.touch()
         pid = os.fork()
         if pid == 0:
             try:
+                faulthandler.register(signal.SIGUSR2, os.open(stacks, os.O_WRONLY))
                 work()
             except BaseException:  # noqa: BLE001 - the parent raises it
                 trouble.write_text(traceback.format_exc())
@@ -26,15 +31,17 @@ def in_fork(work: Callable[[], None]) -> Iterator[None]:
         try:
             yield
         finally:
-            _reap(pid)
+            _reap(pid, stacks)
         assert not trouble.exists(), trouble.read_text()
 
 
-def _reap(pid: int) -> None:
+def _reap(pid: int, stacks: Path) -> None:
     deadline = time.monotonic() + PATIENCE
     while os.waitpid(pid, os.WNOHANG) == (0, 0):
         if time.monotonic() > deadline:
+            os.kill(pid, signal.SIGUSR2)
+            time.sleep(1)  # It writes the stacks of its threads, unless it hangs in the fork itself.
             os.kill(pid, 9)
             os.waitpid(pid, 0)
-            raise AssertionError(f"the forked child did not end within {PATIENCE} s")
+            raise AssertionError(f"the forked child did not end within {PATIENCE} s:\n{stacks.read_text()}")
         time.sleep(0.01)
