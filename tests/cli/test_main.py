@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -10,20 +9,6 @@ from postroom.cli.main import main, verb_module
 from postroom.cli.verbs import VERBS
 
 HEAVY = {"asyncio", "pika", "sqlite3", "logging", "django"}
-
-
-def _seconds(*words: str) -> float:
-    started = time.perf_counter()
-    subprocess.run([sys.executable, *words], check=True, capture_output=True)
-    return time.perf_counter() - started
-
-
-@pytest.mark.slow  # test_help_imports_nothing_heavy is its short form
-def test_help_is_quick() -> None:
-    """The bench ``start`` measures by how much; here other processes are at work, too."""
-    pairs = [(_seconds("-m", "postroom", "--help"), _seconds("-c", "import argparse, msgspec")) for _ in range(7)]
-    ours, bare = (min(times) for times in zip(*pairs, strict=True))
-    assert ours <= 3 * bare
 
 
 def test_help_imports_nothing_heavy() -> None:

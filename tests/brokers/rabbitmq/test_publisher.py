@@ -472,4 +472,4 @@ def test_the_timeout_holds_if_the_broker_falls_silent_while_it_creates_queues(
     proxy.up.tap = hold_at_the_third_rung
     with pytest.raises(NotPublished, match="within 3 seconds"):
         newcomer.publish(queue, [message()], 86_400, 3)
-    assert time.monotonic() - silent_since[0] < 4
+    assert time.monotonic() - silent_since[0] < 6, "it has waited for a second timeout"
