@@ -3,6 +3,7 @@
 The long form has the newest versions of its dependencies. All other tests use the versions in ``constraints.txt``.
 """
 
+import fcntl
 import os
 import shutil
 import signal
@@ -98,14 +99,22 @@ def tracked(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def wheel(tracked: set[str], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, which ``build`` makes from the sdist that it leaves in the same folder."""
-    tree = tmp_path_factory.mktemp("tree")
-    for name in tracked:
-        (tree / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, tree / name)
-    run_with_index("build", cwd=tree)
-    return tree / f"dist/{NAME}-py3-none-any.whl"
+def wheel(tracked: set[str], pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel, which ``build`` makes from the sdist that it leaves in the same folder. The processes of xdist
+    share one build."""
+    folder = tmp_path_factory.getbasetemp()
+    if hasattr(pytestconfig, "workerinput"):
+        folder = folder.parent
+    tree = folder / "tree"
+    built = tree / f"dist/{NAME}-py3-none-any.whl"
+    with (folder / "tree.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not built.exists():
+            for name in tracked:
+                (tree / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(ROOT / name, tree / name)
+            run_with_index("build", cwd=tree)
+    return built
 
 
 @pytest.fixture(scope="module", params=["pinned", pytest.param("newest", marks=pytest.mark.slow)])

@@ -33,15 +33,15 @@ def refused_by_pyright() -> Refusals:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.stem)
-def test_mypy_refuses_the_marked_lines_only(sample: Path, refused_by_mypy: Refusals) -> None:
-    assert refused_by_mypy[sample.name] == _marked(sample)
+def test_mypy_refuses_the_marked_lines_only(refused_by_mypy: Refusals) -> None:
+    for sample in SAMPLES:
+        assert refused_by_mypy[sample.name] == _marked(sample), sample.name
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.stem)
-def test_pyright_refuses_the_marked_lines_only(sample: Path, refused_by_pyright: Refusals) -> None:
-    assert refused_by_pyright[sample.name] == _marked(sample)
+def test_pyright_refuses_the_marked_lines_only(refused_by_pyright: Refusals) -> None:
+    for sample in SAMPLES:
+        assert refused_by_pyright[sample.name] == _marked(sample), sample.name
 
 
 def _by_sample(errors: Iterable[tuple[Path, int]]) -> Refusals:

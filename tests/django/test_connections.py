@@ -13,6 +13,7 @@ from postroom.brokers.connect import connect
 from testbed.database import Database
 from testbed.drivers import named
 from testbed.waiting import PATIENCE, eventually
+from tests import long_runs
 from tests.django.test_idle_connections import project
 from tests.django.test_project import PROJECT
 
@@ -49,7 +50,7 @@ def draw(seed: int, count: int) -> dict[int, dict[str, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "count"), [(1, 150), pytest.param(2, 1500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("seed", "count"), [(1, long_runs.size(150, 1500))])
 @pytest.mark.parametrize(
     "keeps",
     [{}, {"CONN_MAX_AGE": None}, {"OPTIONS": {"pool": {"max_size": 20}}}],

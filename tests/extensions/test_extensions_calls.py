@@ -24,6 +24,7 @@ from postroom.cli.main import main
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.operate.events.dead import find_dead_letters, replace_dead_letter
+from tests import long_runs
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -215,7 +216,10 @@ def call_of(postroom, monkeypatch, capsys):
     return lambda parameters: Call(parameters, postroom, monkeypatch, capsys)
 
 
-@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 50))])
+SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, long_runs.size(20, 50))]
+
+
+@pytest.mark.parametrize("seed", [*range(8), *SLOW_SEEDS])
 def test_values_arrive_equal_and_of_the_same_type_on_every_way(call_of, seed):
     chance = random.Random(seed)
     leaves = LEAVES + chance.choice([OF_MSGSPEC, OF_PYDANTIC]) * 4

@@ -83,6 +83,10 @@ def intact_headers() -> Iterator[None]:
     gc.enable()
 
 
+on_sqlite = pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
+"""Marks a test of the server or the browser in which the broker makes no difference."""
+
+
 # The server does the same on both. They differ in their streams and the faults of these.
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:

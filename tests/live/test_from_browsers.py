@@ -36,7 +36,7 @@ from postroom.live.token import issue
 from postroom.testing.room import Room
 from testbed.live_client import LiveClient
 from testbed.waiting import PATIENCE, eventually
-from tests.live.conftest import Server, token
+from tests.live.conftest import Server, on_sqlite, token
 
 Start = Callable[..., Server]
 Answers = tuple[int, str]
@@ -126,6 +126,7 @@ REFUSED = {
 
 
 @both_ways
+@on_sqlite
 def test_what_is_refused_with_a_reason_and_disturbs_nothing(start: Start, send: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("postroom.live.server.REFUSED_AFTER", 0.0)
     server = start()
@@ -154,6 +155,7 @@ def test_an_event_of_the_largest_size_is_accepted(start: Start, send: Any) -> No
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_too_large_an_event_is_refused(start: Start) -> None:
     server = start()
     large = event(payload={"text": "x" * 65_536})
@@ -183,6 +185,7 @@ TOKENS = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("case", TOKENS)
+@on_sqlite
 def test_without_a_valid_token_nothing_is_published(start: Start, case: str) -> None:
     server = start()
     ((status, _),) = asyncio.run(by_post(server, TOKENS[case], event()))
@@ -191,6 +194,7 @@ def test_without_a_valid_token_nothing_is_published(start: Start, case: str) -> 
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_a_token_that_opens_no_queue_and_one_that_was_revoked(start: Start) -> None:
     server = start()
     assert asyncio.run(by_post(server, token(), event()))[0][0] == 403
@@ -213,6 +217,7 @@ async def from_page(server: Server, origin: str, body: str) -> aiohttp.ClientRes
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_pages_of_other_sites_cannot_publish(start: Start) -> None:
     server = start()
 
@@ -221,6 +226,7 @@ def test_pages_of_other_sites_cannot_publish(start: Start) -> None:
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_a_page_of_another_port_can_read_why_its_event_is_refused(start: Start) -> None:
     server = start()
 
@@ -230,6 +236,7 @@ def test_a_page_of_another_port_can_read_why_its_event_is_refused(start: Start) 
 
 
 @both_ways
+@on_sqlite
 def test_who_publishes_too_often_is_asked_to_wait_and_others_are_not(
     start: Start, send: Any, monkeypatch: Any
 ) -> None:

@@ -16,7 +16,7 @@ from postroom.live.send import EVENTS
 from postroom.live.token import own_audience
 from postroom.live.window import position_of
 from testbed.waiting import PATIENCE
-from tests.live.conftest import Server, token
+from tests.live.conftest import Server, on_sqlite, token
 
 PAGE = """
 <!doctype html><title>0</title><script type="module">
@@ -136,6 +136,7 @@ BLOCKED = {
 SILENT = "window.WebSocket = class { close() {} };"
 
 
+@on_sqlite
 def test_a_websocket_that_is_neither_let_through_nor_refused_is_given_up(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
@@ -146,6 +147,7 @@ def test_a_websocket_that_is_neither_let_through_nor_refused_is_given_up(
 
 
 @pytest.mark.parametrize("transport", BLOCKED)
+@on_sqlite
 def test_it_falls_back_and_resumes_after_being_offline(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
 ) -> None:
@@ -161,6 +163,7 @@ def test_it_falls_back_and_resumes_after_being_offline(
 
 
 @pytest.mark.parametrize("transport", ["stream", "poll"])
+@on_sqlite
 def test_without_websockets_eight_tabs_get_everything_also_when_some_are_closed(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
 ) -> None:
@@ -198,6 +201,7 @@ def test_without_websockets_eight_tabs_get_everything_also_when_some_are_closed(
         expect(page, [*sent[1:], 100, 101])
 
 
+@on_sqlite
 def test_without_websockets_all_tabs_are_told_that_rights_have_changed(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
@@ -228,6 +232,7 @@ def test_revoked_it_fetches_a_new_token_and_misses_nothing(
     assert "logged out" not in page.evaluate("states")
 
 
+@on_sqlite
 def test_revoked_it_is_told_only_when_the_application_answers_again(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
@@ -254,6 +259,7 @@ STATES = "published.map(({ payload, state }) => `${payload.text} ${state}`)"
 
 
 @pytest.mark.parametrize("transport", ["websocket", "poll", "stream"])
+@on_sqlite
 def test_what_is_published_offline_is_sent_in_order_when_it_is_back(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
 ) -> None:
@@ -292,6 +298,7 @@ def test_after_a_reload_it_asks_what_became_of_an_event(
     assert page.evaluate("published") == []
 
 
+@on_sqlite
 def test_a_failure_is_kept_until_it_is_tried_again_or_forgotten(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
@@ -323,6 +330,7 @@ def test_a_failure_is_kept_until_it_is_tried_again_or_forgotten(
     assert [CANCELS in each.headers for each in found] == [False, False, True]
 
 
+@on_sqlite
 def test_a_full_storage_does_not_stop_an_event(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
@@ -336,6 +344,7 @@ def test_a_full_storage_does_not_stop_an_event(
     until(page, "published.at(-1).state === 'accepted'")
 
 
+@on_sqlite
 def test_events_of_the_last_user_are_not_sent_by_the_next_one(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:

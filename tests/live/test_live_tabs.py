@@ -19,6 +19,7 @@ from postroom.live.hub import Hub
 from postroom.live.token import Claims
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
+from tests import long_runs
 from tests.live.club import LEASE
 from tests.live.conftest import SECRET, Server, token
 from tests.live.test_grant import serving
@@ -272,7 +273,7 @@ def test_each_page_gets_exactly_its_events(site: Site, browser: Browser) -> None
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", range(1, long_runs.size(2, 7)))
 def test_each_page_gets_exactly_its_events_in_longer_rounds(site: Site, browser: Browser, seed: int) -> None:
     play(site, browser, seed, [*STEPS * 3, *SESSION_ENDS, *USER_ENDS])
 

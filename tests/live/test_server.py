@@ -20,7 +20,7 @@ from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
 from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
 from testbed.waiting import PATIENCE, eventually
-from tests.live.conftest import ELSEWHERE, SECRET, Server, token
+from tests.live.conftest import ELSEWHERE, SECRET, Server, on_sqlite, token
 from tests.live.test_revocations import status
 
 Start = Callable[..., Server]
@@ -68,6 +68,7 @@ def test_events_arrive_in_order_also_those_sent_while_away_and_by_another_server
     asyncio.run(listen())
 
 
+@on_sqlite
 def test_an_event_source_needs_no_script_of_ours(start: Start) -> None:
     """As the HTML standard has it: the cookie, Accept, and Last-Event-ID after an interruption."""
     server = start()
@@ -175,6 +176,7 @@ def test_a_token_that_is_newer_than_a_revocation_is_valid_on_a_server_that_start
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [revoke, lambda user: revoke_session(user, "laptop")], ids=["user", "session"])
+@on_sqlite
 def test_a_user_object_is_revoked_by_its_id(start: Start, end: Callable[[object], None]) -> None:
     users = {
         "1": SimpleNamespace(pk=1, id=9),
@@ -218,6 +220,7 @@ def test_a_revocation_keeps_the_fields_of_a_user_out_of_the_stream(broker_url: s
     assert b"hushhush" not in asyncio.run(read())
 
 
+@on_sqlite
 def test_the_end_of_a_session_leaves_the_users_other_sessions_connected(start: Start) -> None:
     laptop, phone = (issue(SECRET, 7, ["all"], session=session) for session in ("laptop", "phone"))
     server = start()
@@ -238,6 +241,7 @@ def test_the_end_of_a_session_leaves_the_users_other_sessions_connected(start: S
 
 @pytest.mark.medium
 @pytest.mark.parametrize("transport", TRANSPORTS)
+@on_sqlite
 def test_revoked_while_it_waits_for_a_position_a_client_gets_nothing(start: Start, transport: Transport) -> None:
     server = start()
 
@@ -268,6 +272,7 @@ REFUSED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
+@on_sqlite
 def test_who_may_not_listen_is_refused_on_every_way(start: Start, case: str) -> None:
     server = start()
     headers, status = REFUSED[case]
@@ -285,6 +290,7 @@ def test_who_may_not_listen_is_refused_on_every_way(start: Start, case: str) -> 
     asyncio.run(ask())
 
 
+@on_sqlite
 def test_a_password_for_a_proxy_is_no_token(start: Start) -> None:
     server = start()
 
@@ -297,6 +303,7 @@ def test_a_password_for_a_proxy_is_no_token(start: Start) -> None:
 
 
 @pytest.mark.parametrize("origin", [ELSEWHERE, "http://127.0.0.1:8000"])
+@on_sqlite
 def test_pages_of_the_same_host_and_of_allowed_sites_may_connect(start: Start, origin: str) -> None:
     server = start()
 
@@ -311,6 +318,7 @@ def test_pages_of_the_same_host_and_of_allowed_sites_may_connect(start: Start, o
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_a_client_that_sends_or_connects_too_much_is_stopped(start: Start) -> None:
     server = start()
 
@@ -335,6 +343,7 @@ def test_a_client_that_sends_or_connects_too_much_is_stopped(start: Start) -> No
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_a_client_that_does_not_read_is_dropped_and_others_do_not_notice(start: Start) -> None:
     server = start()
 
@@ -357,6 +366,7 @@ def test_a_client_that_does_not_read_is_dropped_and_others_do_not_notice(start: 
     asyncio.run(listen())
 
 
+@on_sqlite
 def test_a_client_that_only_sends_pings_is_dropped_and_others_do_not_notice(start: Start) -> None:
     server = start()
 
@@ -420,6 +430,7 @@ def test_polls_leave_no_gap_if_more_was_missed_than_fits_into_one_answer(start: 
 
 
 @pytest.mark.slow
+@on_sqlite
 def test_a_client_that_polls_is_not_refused_where_events_never_end(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -444,6 +455,7 @@ def test_a_client_that_polls_is_not_refused_where_events_never_end(
     asyncio.run(listen())
 
 
+@on_sqlite
 def test_a_poll_without_events_is_answered(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postroom.live.hub.KEEP_ALIVE", 0.1)
     server = start()

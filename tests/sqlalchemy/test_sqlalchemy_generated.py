@@ -10,15 +10,16 @@ from pathlib import Path
 import pytest
 
 from testbed.database import Database
+from tests.long_runs import IS_LONG
 from tests.sqlalchemy import shop
 from tests.sqlalchemy.drawn_database import Observer
 from tests.sqlalchemy.drawn_jobs import Consumer, Drain, Workers, draw_events
 from tests.sqlalchemy.drawn_requests import Request, Site, draw_request
 
 
-def on(setting: str, *values: object, slow: bool = False) -> object:
+def on(setting: str, *values: object) -> object:
     database, _, broker = setting.partition("-")
-    marks = [pytest.mark.postgres] * (database == "postgres") + [pytest.mark.slow] * slow
+    marks = [pytest.mark.postgres] * (database == "postgres")
     name = "-".join([setting, *(f"{its.start}to{its.stop}" if isinstance(its, range) else its for its in values)])
     return pytest.param(database, broker == "outbox", *values, marks=marks, id=name)
 
@@ -41,7 +42,7 @@ def observer(database: Database, outbox: bool, tmp_path: Path, request: pytest.F
 @pytest.mark.parametrize(
     ("database", "outbox", "seeds"),
     [on(each, range(1000 * n, 1000 * n + 60)) for n, each in enumerate(SETTINGS)]
-    + [on(each, range(10_000 * n, 10_000 * n + 1000), slow=True) for n, each in enumerate(SETTINGS, 1)],
+    + [on(each, range(10_000 * n, 10_000 * n + 1000)) for n, each in enumerate(SETTINGS, 1) if IS_LONG],
     indirect=["database"],
 )
 def test_requests(observer: Observer, seeds: range) -> None:
@@ -58,8 +59,8 @@ def test_requests(observer: Observer, seeds: range) -> None:
 @pytest.mark.parametrize(
     ("database", "outbox", "application", "seeds"),
     [on("sqlite-outbox", "plain", range(6)), on("postgres-broker", "plain", range(18, 24))]
-    + [on("postgres-outbox", "Flask", range(6, 10))]
-    + [on(each, app, range(100, 200), slow=True) for each in SETTINGS for app in APPLICATIONS],
+    + [on("postgres-outbox", "Flask", range(6, 10)), on("postgres-broker", "Flask", range(100, 104))]
+    + [on(each, app, range(100, 200)) for each in SETTINGS for app in APPLICATIONS if IS_LONG],
     indirect=["database"],
 )
 def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) -> None:
@@ -72,7 +73,7 @@ def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) 
     ("database", "outbox", "application", "seeds"),
     [on("sqlite-outbox", "plain", range(200, 220)), on("sqlite-outbox", "Flask", range(10, 18))]
     + [on("postgres-broker", "plain", range(30, 40)), on("sqlite-outbox", "plain", range(333, 334))]
-    + [on(each, app, range(200, 500), slow=True) for each in SETTINGS[:2] for app in APPLICATIONS],
+    + [on(each, app, range(200, 500)) for each in SETTINGS[:2] for app in APPLICATIONS if IS_LONG],
     indirect=["database"],
 )
 def test_jobs_in_a_drain(observer: Observer, postroom: object, application: str, seeds: range) -> None:

@@ -9,6 +9,7 @@ from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from testbed.waiting import eventually
+from tests import long_runs
 from tests.brokers.conformance.site import ids, messages
 
 LIMITED = KeyRules(Throttle(at_once=1))
@@ -100,7 +101,7 @@ def test_what_the_new_consumers_hold_is_not_delivered_again_when_the_old_one_has
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(long_runs.size(1, 3)))
 def test_each_event_runs_once_however_the_consumers_come_and_go(site, broker, queue, seed):
     chance = random.Random(seed)
     keyed = [site.consumer(), site.consumer()]

@@ -12,6 +12,7 @@ import pytest
 from postroom.brokers.base import Broker
 from postroom.errors import NotPublished
 from testbed.waiting import PATIENCE, eventually
+from tests import long_runs
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import Site, ids, message
 
@@ -32,7 +33,7 @@ def typical(broker: Broker, queue: str) -> float:
     return statistics.median(took)
 
 
-@pytest.mark.parametrize("times", [200, pytest.param(20_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("times", [200, pytest.param(long_runs.size(1000, 20_000), marks=pytest.mark.slow)])
 def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue: str, times: int) -> None:
     def publish_amid_signals() -> None:
         broker = site.broker()

@@ -17,6 +17,7 @@ from postroom.base.wire.message import Content
 from postroom.brokers.session import KeyDemand
 from postroom.core.publish.messages import PublishOptions, message_of
 from postroom.core.runtime import runtime
+from tests import long_runs
 
 from .model import QUEUE, Job, Model, Options
 
@@ -481,7 +482,8 @@ def batches(start, stop, *marks):
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(0, 25), *batches(25, 50, pytest.mark.medium), *batches(50, 600, pytest.mark.slow)]
+    "seeds",
+    [*batches(0, 25), *batches(25, 50, pytest.mark.medium), *batches(50, long_runs.size(150, 600), pytest.mark.slow)],
 )
 def test_generated_histories_agree_with_the_model(seeds):
     for seed in seeds:

@@ -11,6 +11,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.lines.events import Arrival, Claimed
 from postroom.brokers.lines.lines import Lines
 from postroom.brokers.lines.rows import HEAD, decode_head
+from tests import long_runs
 
 
 def draw_rules(chance):
@@ -137,7 +138,9 @@ class World:
             pass
 
 
-@pytest.mark.parametrize("seeds", [0, *(pytest.param(seeds, marks=pytest.mark.slow) for seeds in (1, 2, 3))])
+@pytest.mark.parametrize(
+    "seeds", [0, *(pytest.param(seeds, marks=pytest.mark.slow) for seeds in range(1, long_runs.size(2, 4)))]
+)
 def test_every_event_ends_and_leaves_nothing_behind(seeds):
     for seed in range(25 * seeds, 25 * seeds + 25):
         world, cancels = World(seed), seed % 2

@@ -408,7 +408,7 @@ def test_delay_queues_that_cannot_be_probed_are_not_checked(host: Host) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("namespace", ["", "shop"])
 def test_the_documented_policy_for_long_jobs_covers_a_queue_with_its_shards_and_urgent_queues(
-    host: Host, namespace: str
+    rabbit_node: RabbitNode, namespace: str
 ) -> None:
     text = TROUBLESHOOTING.read_text()
     (command,) = re.findall(r"`(rabbitmqctl set_policy[^`]*consumer-timeout[^`]*)`", text)
@@ -418,13 +418,23 @@ def test_the_documented_policy_for_long_jobs_covers_a_queue_with_its_shards_and_
         (start,) = re.findall(r"begin the pattern with `(.*?)`", text)
         pattern = pattern.replace("^", start)
     kinds = [{}, {h.URGENT: True}, {h.LIMIT_KEY: "ada"}, {h.LIMIT_KEY: "ada", h.URGENT: True}]
-    with closing(connect(f"{host.url}?namespace={namespace}" if namespace else host.url)) as broker:
+    vhost = f"long-jobs-{namespace}"
+    url = rabbit_node.add_vhost(vhost)
+    with closing(connect(f"{url}?namespace={namespace}" if namespace else url)) as broker:
         broker.publish("mails", [Message(new_id(), BODY, each, time.time()) for each in kinds], 0, 30)
         broker.declare("emails")
     # RabbitMQ before 3.12 refuses consumer-timeout, so another key shows where the pattern applies.
-    host.node.control("set_policy", "-p", host.name, "long-jobs", pattern, '{"max-length": 1000}')
-    rows = json.loads(host.node.control("list_queues", "-p", host.name, "name", "policy", "--formatter=json"))
-    covered = {row["name"] for row in rows if row["policy"] == "long-jobs"}
+    definition = json.dumps('{"max-length": 1000}')
+    rabbit_node.evaluate(
+        f'ok = rabbit_policy:parse_set(<<"{vhost}">>, <<"long-jobs">>, <<{json.dumps(pattern)}>>, <<{definition}>>,'
+        ' 0, <<"all">>, <<"tests">>)'
+    )
+    names = rabbit_node.evaluate(
+        "[binary_to_list(element(4, amqqueue:get_name(Queue)))"
+        f' || Queue <- rabbit_amqqueue:list(<<"{vhost}">>), rabbit_policy:name(Queue) =:= <<"long-jobs">>]'
+    )
+    rabbit_node.delete_vhost(vhost)
+    covered = set(json.loads(names))
     urgent = [topology.urgent(topology.target("mails", each)) for each in kinds]
     assert covered == {prefix + name for name in ("mails", *topology.shards("mails"), *urgent)}
 

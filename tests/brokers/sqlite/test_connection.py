@@ -25,6 +25,7 @@ from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import FORK_TIMEOUT
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError
 from testbed.waiting import PATIENCE, eventually
+from tests import long_runs
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.remote import RemoteConsumer
@@ -136,7 +137,7 @@ for call in itertools.count():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("times", [25, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("times", [25, pytest.param(long_runs.size(100, 500), marks=pytest.mark.slow)])
 def test_a_signal_handler_raises_while_the_process_forks(broker: SQLiteBroker, times: int) -> None:
     def fork_amid_signals() -> None:
         interrupted = 0

@@ -146,6 +146,7 @@ def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(sh
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[..., Shop]) -> None:
     """Python takes what it has compiled for that of any source of the same size and second."""
     project.environment.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -187,6 +188,7 @@ def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> None:
     its = shop()
     (its.project.folder / "shop" / "workers.py").write_text("def broken(:\n")
@@ -203,6 +205,7 @@ def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> No
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], Running]) -> None:
     """Broken from the start, it waits for a save. Many editors first empty a file and then write it: for a moment the
     application has no worker."""
@@ -219,6 +222,7 @@ def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callable[[], Running]) -> None:
     mended = WORKER.format(version="one", waits=False)
     (project.folder / "shop" / "workers.py").write_text(

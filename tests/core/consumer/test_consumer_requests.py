@@ -23,6 +23,7 @@ from postroom.core.runtime.runtime import override
 from postroom.errors import NoReply, PostroomError, RequestFailed, WrongPayload
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
+from tests import long_runs
 from tests.core.consumer.stage import Stage, children
 from tests.forked import Process
 
@@ -64,6 +65,7 @@ def ask(do: str, queue: str = "asks", timeout: float = PATIENCE, **more: Any) ->
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_what_each_kind_of_worker_returns_is_the_reply(stage: Stage) -> None:
     consumer(stage, "asks", "asks_class", "asks_async", "asks_on")
     assert ask("user") == {"name": "Ada", "visits": 1}
@@ -134,6 +136,7 @@ def test_what_is_buried_is_told_too(stage: Stage) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:
@@ -152,6 +155,7 @@ def test_a_retry_is_a_retry_until_the_deadline(stage: Stage) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_a_soft_time_limit_is_an_error(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed, match="raised TimeLimitReached: over its limit of 2 s"):
@@ -219,7 +223,7 @@ def test_an_executor_that_is_killed_between_two_requests_is_no_matter(stage: Sta
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("count", [300, pytest.param(2000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [long_runs.size(300, 2000)])
 def test_many_at_once_from_one_loop(stage: Stage, count: int) -> None:
     """One connection, a few threads for all, bounded memory."""
     consumer(stage, "asks_async")
@@ -252,6 +256,7 @@ def memory() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_a_sync_request_is_refused_on_a_running_loop(stage: Stage) -> None:
     async def wrong() -> None:
         queue_json_request("asks", {})
@@ -261,6 +266,7 @@ def test_a_sync_request_is_refused_on_a_running_loop(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), 86_401])
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_what_is_wrong_is_said_before_anything_is_sent(stage: Stage, timeout: float) -> None:
     with pytest.raises(PostroomError, match="give seconds, more than 0, up to a day"):
         queue_json_request("asks", {}, timeout=timeout)

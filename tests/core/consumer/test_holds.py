@@ -11,6 +11,11 @@ from testbed.waiting import PATIENCE
 APP = "tests.apps.refused"
 HOUR = 3600
 
+on_sqlite_and_rabbitmq = pytest.mark.parametrize(
+    "anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True
+)
+"""A consumer treats PostgreSQL's holds as SQLite's, and the conformance suite compares the two."""
+
 
 def start(stage, queue, *flags):
     return stage.consumer(f"--queue={queue}", *flags, app=APP)
@@ -43,6 +48,7 @@ def test_a_queue_waits_for_the_hold_of_a_last_attempt_and_then_goes_on(anywhere,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", ["plain", "limited"])
+@on_sqlite_and_rabbitmq
 def test_the_hold_of_a_queue_is_no_problem_and_outlives_its_consumer_until_a_resume(anywhere, queue):
     stage = anywhere
     stage.publish(queue, *events(0, 1, 2, 3, after=HOUR))
@@ -68,6 +74,7 @@ def test_the_hold_of_a_queue_is_no_problem_and_outlives_its_consumer_until_a_res
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("queue", "header"), [("by_key", h.LIMIT_KEY), ("ordered", h.KEY)])
+@on_sqlite_and_rabbitmq
 def test_a_key_waits_for_its_hold_and_other_keys_do_not(anywhere, queue, header):
     stage = anywhere
     stage.publish(queue, {"n": 0, "after": 3, "max_attempts": 1}, *events(1, 2), headers={header: "held"})
@@ -84,10 +91,12 @@ def test_a_key_waits_for_its_hold_and_other_keys_do_not(anywhere, queue, header)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "anywhere", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
+)
 def test_a_held_key_is_no_stall_and_outlives_its_consumer(anywhere):
+    """On RabbitMQ the consumer keeps the hold."""
     stage = anywhere
-    if not stage.broker.keeps_lines:
-        pytest.skip("the consumer keeps the hold")
     stage.publish("by_key", *events(0, 1, 2, after=HOUR), headers={h.LIMIT_KEY: "held"})
     first = start(stage, "by_key")
     stage.until(lambda: stage.broker.figures("by_key").delayed)
@@ -103,6 +112,7 @@ def test_a_held_key_is_no_stall_and_outlives_its_consumer(anywhere):
 
 
 @pytest.mark.slow
+@on_sqlite_and_rabbitmq
 def test_events_that_were_sent_ahead_are_recalled(anywhere):
     stage = anywhere
     stage.publish("plain", *events(*range(300)), {"n": "refused", "after": HOUR}, {"n": "slow", "seconds": 1})

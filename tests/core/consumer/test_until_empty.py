@@ -44,6 +44,7 @@ def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywher
 
 @pytest.mark.slow
 @MODES
+@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
 def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     anywhere.publish("limited", *({"n": n} for n in range(4)))
     anywhere.publish("batches", {"n": 4}, {"n": 5})

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from postroom.brokers.connect import connect
+from tests import long_runs
 from tests.brokers.conformance.site import ids
 from tests.core.publish.conftest import Place
 
@@ -14,7 +15,7 @@ THREADS = 20
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [4, pytest.param(40, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("processes", [long_runs.size(8, 40)])
 @pytest.mark.parametrize(("who", "events"), [("threads", THREADS), ("signal", 2)])
 def test_others_publish_during_the_first_publish(place: Place, processes: int, who: str, events: int) -> None:
     done = subprocess.run(

@@ -8,6 +8,7 @@ from functools import cache
 import pytest
 from hypothesis import HealthCheck, given, settings
 
+from tests import long_runs
 from tests.extensions.flows.model.histories import (
     Cancel,
     Crash,
@@ -100,7 +101,8 @@ ORDER = Program(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("examples", [long_runs.size(400, 3000)])
 def test_any_program_survives_any_history(examples):
     def draw(use):
         @settings(
@@ -123,7 +125,7 @@ def test_any_program_survives_any_history(examples):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
-@pytest.mark.parametrize("interval", [7, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("interval", [7, pytest.param(long_runs.size(3, 1), marks=pytest.mark.slow)])
 def test_an_order_survives_a_fault_at_any_point(fault, interval):
     ticks = play(ORDER, History((Notify(),))).ticks
     play_all([(ORDER, History((Notify(), fault(after)))) for after in range(0, ticks, interval)])

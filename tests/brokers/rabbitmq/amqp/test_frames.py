@@ -26,6 +26,7 @@ from postroom.brokers.rabbitmq.amqp.frames import Decoder, Delivered, Malformed,
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from testbed.rabbit import RabbitNode
+from tests import long_runs
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
 
 CLOSE_CONNECTIONS = '[rabbit_networking:close_connection(Pid, "") || Pid <- rabbit_networking:connections()]'
@@ -165,7 +166,7 @@ cuts = st.lists(st.integers(1, 9000), max_size=30)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [10, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [long_runs.size(100, 1000)])
 def test_any_stream_cut_anywhere_arrives_as_pika_reads_it(examples: int) -> None:
     @settings(max_examples=examples, deadline=None)
     @given(stream=streams(), cuts=cuts)

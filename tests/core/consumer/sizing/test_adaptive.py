@@ -11,6 +11,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.operate.health.bottlenecks import held_back
+from tests import long_runs
 
 APP = "tests.apps.sized"
 
@@ -207,7 +208,9 @@ def test_a_job_that_is_not_thread_safe_never_has_company(simulated, flags):
     assert all(each["is_main"] for each in simulated.effects("begin") if each["n"] == "unsafe")
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, long_runs.size(4, 12)))]
+)
 def test_any_mix_of_jobs_ends_within_the_budgets(simulated, seed):
     chance = Random(seed)
     kernel = simulated.machine.kernel

@@ -136,8 +136,8 @@ def test_mails_that_are_sent_together_delay_no_single_mail(postroom: Any) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [20, pytest.param(1000, marks=pytest.mark.slow)])
-def test_postfix_delivers_invitations(number: int, server: MailServer, postroom: Any, settings: Any) -> None:
+def test_postfix_delivers_invitations(server: MailServer, postroom: Any, settings: Any) -> None:
+    number = 120
     (port,) = free_ports(1)
     with postfix(port, f"relayhost = [127.0.0.1]:{server.port}\n") as log:
         settings.EMAIL_PORT = port

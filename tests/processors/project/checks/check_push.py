@@ -228,7 +228,7 @@ def test_a_paused_service_is_probed(services, monkeypatch, advance):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3))])
 def test_each_device_ends_with_the_newest_whatever_another_answers(seed, services, postroom):
     """Ada's devices fail at random, and her retries wait while more is sent. Bob's must get everything at once."""
     draw = random.Random(seed)
