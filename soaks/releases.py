@@ -4,12 +4,15 @@
   and alerting, exit cleanly when it needs a new executor, and lose nothing.
 - ``keys``: consumers of 0.4 and of this source take over from each other, and back, under a backlog. Every event runs
   once, in its order and within its limit.
+- ``formats``: this source finishes what 0.5 has stored: a waiting flow, a schedule, a result with its output, and
+  jobs with a secret, an order and call details. Then 0.5 does the same for this source, as after a downgrade.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
   except for the expected log lines in ``REWORDED`` and ``STATE_WORDS``. Test files that cannot be imported because
   they use private names are counted apart. So are pages whose email settings Django 6.1 itself refuses; Python 3.11
   has Django 5.2, and runs them too.
 """
 
+import base64
 import os
 import re
 import shutil
@@ -18,6 +21,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -26,15 +30,21 @@ from xml.etree import ElementTree
 
 import postroom
 from testbed.result import Result, progress
-from testbed.scene import ROOT, Scene, kill, scene, serving_executors_of, until
+from testbed.scene import PRODUCT, ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323")
+RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04")
 WITHOUT_LINES = "26e77323"
-ROWS = ("upgrade", "keys", "programs")
+ROWS = ("upgrade", "keys", "formats", "programs")
 KEYED_APP = "soaks.apps.keyed_deploy"
 KEYED_EVENTS = 150
 """How many events each queue gets from each of the three consumers' releases."""
+FORMATS_APP = "soaks.apps.stored_formats"
+FORMATS_EFFECTS = (
+    *("first step", "last step", "schedule", "result", "output"),
+    *("position", "secret", "ordered 1", "ordered 2"),
+)
+"""What each round of ``FORMATS_APP`` must note exactly once."""
 EVENTS = 100
 """How many events are published in each of the three phases of an upgrade."""
 FIRST_ALERT = 240.0
@@ -61,6 +71,7 @@ STATE_WORDS = {
     r"^(state +dead), buried": r"\1, died",
     r"^(\d+) event(s? of \S+ (?:deleted|retried))$": r"\1 job\2",
     r"^(ok +queue .*, 1) consumer$": r"\1 worker",
+    r"^(… retried \d+) event\b": r"\1 job",
     r"^published(?=  +…$)": "enqueued",
 }
 """Patterns of the output that says "job" or the dashboard's word for a state since 0.5, and their replacements."""
@@ -75,6 +86,11 @@ def run(short: bool = False, row: str | None = None) -> Result:
     for broker in ("sqlite", "postgresql") if row == "keys" or (row is None and not short) else ():
         with scene(broker) as here:
             _deploy_with_keys(here, broker, result)
+    for broker in ("sqlite", "postgresql") if row == "formats" or (row is None and not short) else ():
+        with scene(broker) as here:
+            released = _export(RELEASES[-1], here.folder / "old") / "src"
+            _hand_over(here, f"{broker}_upgrade", released, PRODUCT, result)
+            _hand_over(here, f"{broker}_downgrade", PRODUCT, released, result)
     for release in RELEASES if row in (None, "programs") and not short else ():
         with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
             _programs(release, _export(release, Path(folder)), result)
@@ -109,6 +125,35 @@ def _deploy_with_keys(here: Scene, broker: str, result: Result) -> None:
     result.at_most(f"{broker}_out_of_order_or_overlapping", faults, 0)
     result.at_most(f"{broker}_lost_or_repeated", abs(6 * KEYED_EVENTS - distinct) + len(runs) - distinct, 0)
     result.at_least(f"{broker}_consumers_that_worked", len({run[-1] for run in runs}), 3)
+
+
+def _hand_over(here: Scene, tag: str, writer: Path, reader: Path, result: Result) -> None:
+    """Lets the source in ``writer`` store each format, and the one in ``reader`` finish the work."""
+    key = base64.urlsafe_b64encode(os.urandom(32)).decode()
+    writing = {"PYTHONPATH": f"{writer}{os.pathsep}{ROOT}", "POSTROOM_ENCRYPTION_KEYS": key}
+    reading = writing | {"PYTHONPATH": f"{reader}{os.pathsep}{ROOT}"}
+    expected = Counter(f"{tag} {effect}" for effect in FORMATS_EFFECTS)
+
+    def call(function: str, environment: dict[str, str]) -> int:
+        return here.start("-m", FORMATS_APP, function, tag, **environment).wait(2 * PATIENCE)
+
+    def effects() -> Counter[str]:
+        return Counter(line for line in here.effects() if line.startswith(tag))
+
+    consumer = here.consumer(FORMATS_APP, **writing)
+    statuses = [call("begin", writing)]
+    until(lambda: f"{tag} first step" in effects(), PATIENCE)
+    statuses += here.stop([consumer])
+    statuses.append(call("leave", writing))
+    consumer = here.consumer(FORMATS_APP, **reading)
+    statuses.append(call("finish", reading))
+    until(lambda: effects() >= expected, PATIENCE)
+    statuses += here.stop([consumer])
+    result.at_most(f"{tag}_failed_processes", sum(status != 0 for status in statuses), 0)
+    result.at_most(f"{tag}_missing", (expected - effects()).total(), 0)
+    result.at_most(f"{tag}_repeated", (effects() - expected).total(), 0)
+    if not result.held:
+        progress(f"missing: {sorted(expected - effects())}\n{here.log()[-6000:]}")
 
 
 def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Result) -> None:
