@@ -50,16 +50,18 @@ def databases() -> list[Source]:
 
 def _is_broker(alias: str) -> bool:
     """Returns whether the setting ``BROKER`` names this database, by its alias or by its URL. It does not connect."""
-    if (of_broker := database_broker.alias()) is not None:
-        return alias == of_broker
-    its = connections[alias].settings_dict
-    broker = current().transactions() if connections[alias].vendor == "postgresql" else None
-    port = str(its["PORT"] or 5432)
-    return (
-        broker is not None
-        and port.isdigit()
-        and broker.is_at(ConnectionTarget(its["HOST"] or "/", int(port), its["NAME"]))
-    )
+    broker_alias = database_broker.alias()
+    if broker_alias is not None:
+        return alias == broker_alias
+    if connections[alias].vendor != "postgresql":
+        return False
+    broker = current().transactions()
+    settings = connections[alias].settings_dict
+    port = str(settings["PORT"] or 5432)
+    if broker is None or not port.isdigit():
+        return False
+    host = settings["HOST"] or "/"
+    return broker.is_at(ConnectionTarget(host, int(port), settings["NAME"]))
 
 
 def _may_have_outbox(alias: str) -> bool:
@@ -88,11 +90,12 @@ def _carry_out(operation: QueueOperation, using: str | None) -> CancelOutcome | 
     alias = _alias_in_transaction(using)
     if alias is not None:
         operation.join(partial(_write, alias, operation))
-    elif (read_only := _read_only_for_now(using)) is not None:
-        _on_commit(read_only, partial(_run_at_once, operation), operation.uncommitted())
-    else:
-        return _run_at_once(operation)
-    return None
+        return None
+    read_only_connection = _read_only_for_now(using)
+    if read_only_connection is not None:
+        _on_commit(read_only_connection, partial(_run_at_once, operation), operation.uncommitted())
+        return None
+    return _run_at_once(operation)
 
 
 def _run_at_once(operation: QueueOperation) -> CancelOutcome | None:
@@ -102,15 +105,23 @@ def _run_at_once(operation: QueueOperation) -> CancelOutcome | None:
 
 def _alias_in_transaction(using: str | None) -> str | None:
     """Returns the alias of the transaction that an event joins. None if no open transaction can write."""
-    return next((each.alias for each in _with_transactions(using) if _may_write(each)), None)
+    for connection in _with_transactions(using):
+        if _may_write(connection):
+            alias: str = connection.alias
+            return alias
+    return None
 
 
 def _read_only_for_now(using: str | None) -> Any:
     """Returns a connection in ``atomic()``, other than a test's, whose database may have an outbox, or None. Call it
     when no open transaction can write. The database may then be a primary that is fenced or has failed over, where a
     write will roll the transaction back, so an event has to wait for the commit."""
-    in_atomic = (each for each in _with_transactions(using) if each.in_atomic_block and not _belongs_to_test(each))
-    return next((each for each in in_atomic if _may_have_outbox(each.alias)), None)
+    for connection in _with_transactions(using):
+        if not connection.in_atomic_block or _belongs_to_test(connection):
+            continue
+        if _may_have_outbox(connection.alias):
+            return connection
+    return None
 
 
 def _with_transactions(using: str | None) -> list[Any]:
@@ -118,10 +129,17 @@ def _with_transactions(using: str | None) -> list[Any]:
     last, and otherwise the default one comes first. Raises PostroomError if ``using`` is unknown."""
     if using is not None and using not in connections:
         raise PostroomError(f"using={using!r} names no database of DATABASES; there are {', '.join(connections)}")
-    used = connections.all(initialized_only=True)
-    in_transaction = [each for each in used if using in (None, each.alias) and _in_transaction(each)]
+    in_transaction = [
+        connection
+        for connection in connections.all(initialized_only=True)
+        if using in (None, connection.alias) and _in_transaction(connection)
+    ]
+    return sorted(in_transaction, key=_order_of_preference)
+
+
+def _order_of_preference(connection: Any) -> tuple[bool, bool]:
     # Django's TestCase opens a transaction on each database. Transactions of the tested code come first.
-    return sorted(in_transaction, key=lambda each: (_belongs_to_test(each), each.alias != DEFAULT_DB_ALIAS))
+    return _belongs_to_test(connection), connection.alias != DEFAULT_DB_ALIAS
 
 
 def _may_write(connection: Any) -> bool:
@@ -142,17 +160,22 @@ def in_own_transaction() -> bool:
 def transactions() -> tuple[list[Any], list[Any]]:
     """Returns this thread's connections that are in a transaction, the preferred one first, and those of them whose
     database can have an outbox. The routers are not asked about the default one, as they may depend on a tenant."""
-    found = _with_transactions(None)
-    supported = [each for each in found if each.vendor in VENDORS]
-    return found, [each for each in supported if each.alias == DEFAULT_DB_ALIAS or _may_have_outbox(each.alias)]
+    in_transaction = _with_transactions(None)
+    with_outbox = []
+    for connection in in_transaction:
+        if connection.vendor not in VENDORS:
+            continue
+        if connection.alias == DEFAULT_DB_ALIAS or _may_have_outbox(connection.alias):
+            with_outbox.append(connection)
+    return in_transaction, with_outbox
 
 
 def open_transactions() -> int:
-    return sum(len(each.atomic_blocks) for each in connections.all(initialized_only=True))
+    return sum(len(connection.atomic_blocks) for connection in connections.all(initialized_only=True))
 
 
 def _in_transaction(connection: Any) -> bool:
-    # Not get_autocommit(), which counts as access to the database: pytest-django refuses it in tests that have none.
+    # Calling get_autocommit() would count as access to the database, which pytest-django refuses in some tests.
     return connection.in_atomic_block or (connection.connection is not None and not connection.autocommit)
 
 
@@ -181,10 +204,15 @@ def _on_commit(connection: Any, callback: Callable[[], object], events: Uncommit
 
 def uncommitted(event_id: str) -> Uncommitted | None:
     """Returns the publish of this event if an ``atomic()`` of this thread holds it. That of a test does not count."""
-    in_atomic = (each for each in _with_transactions(None) if each.in_atomic_block and not _belongs_to_test(each))
-    callbacks = (entry[1] for each in in_atomic for entry in reversed(each.run_on_commit))
-    found = (getattr(each, "postroom_events", None) for each in callbacks)
-    return next((each for each in found if isinstance(each, Uncommitted) and event_id in each.ids), None)
+    for connection in _with_transactions(None):
+        if not connection.in_atomic_block or _belongs_to_test(connection):
+            continue
+        for entry in reversed(connection.run_on_commit):
+            callback = entry[1]
+            events = getattr(callback, "postroom_events", None)
+            if isinstance(events, Uncommitted) and event_id in events.ids:
+                return events
+    return None
 
 
 @contextmanager
@@ -235,26 +263,29 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> bool:
     database. They go first, because new events bypass the outbox. If that takes too long, it continues in the
     background. Returns False if the next publish must try again, because this one has assumed a role that cannot read
     them."""
-    its = current().transactions()
-    if its is None or not its.is_at(place):
+    broker = current().transactions()
+    if broker is None or not broker.is_at(place):
         return True
     connection = connections[alias]
     with connection.cursor() as wrapper, connection.wrap_database_errors:
-        cursor = wrapper.cursor  # the driver's, so that assertNumQueries does not count these
+        cursor = wrapper.cursor  # assertNumQueries does not count the queries of the driver's own cursor.
         cursor.execute(
             "SELECT has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT'), "
             "current_user, session_user"
         )
         may_read, role, login = cursor.fetchone()
-        if not may_read:  # None if there is no outbox
-            return may_read is None or role == (connection.settings_dict["OPTIONS"].get("assume_role") or login)
+        if may_read is None:  # The database has no outbox.
+            return True
+        if not may_read:
+            usual_role = connection.settings_dict["OPTIONS"].get("assume_role") or login
+            return bool(role == usual_role)
         cursor.execute("SELECT DISTINCT queue FROM postroom_outbox")
         queues = [queue for (queue,) in cursor.fetchall()]
-    until = time.monotonic() + current().configuration.publish_timeout()
+    deadline = time.monotonic() + current().configuration.publish_timeout()
     for queue in queues:
         relay_of_process().put(alias, queue)
     for queue in queues:
-        relay_of_process().settle(queue, until - time.monotonic())
+        relay_of_process().settle(queue, deadline - time.monotonic())
     return True
 
 
@@ -262,15 +293,15 @@ def _in_outbox(alias: str, queue: str, events: Uncommitted | None) -> None:
     """Arranges that a background thread publishes this queue's outbox rows after the commit."""
     _written.places.add((alias, queue))
     connection = connections[alias]
-    if connection.in_atomic_block:  # outside atomic(), Django has no callback for the commit
+    if connection.in_atomic_block:  # Outside atomic(), Django has no callback for the commit.
         _on_commit(connection, partial(_committed, alias, queue), events)
 
 
-@cache  # of those that have passed
+@cache  # A database that has passed is not checked again.
 def _refuse_lost_log(alias: str) -> None:
     """Raises OutboxError if this is an SQLite database whose write-ahead log would be lost with the container, so
     that other containers, and the next one here, would not see its commits."""
-    with connections[alias].cursor():  # connects
+    with connections[alias].cursor():  # This opens the connection.
         database = on_this_connection(alias)
     database.refuse_lost_log()
 
@@ -290,10 +321,11 @@ def _put_committed(queue: str) -> None:
     """Hands the outbox rows that this thread has written for the queue to the background relay, if their transaction
     has ended and their commit callback has not run."""
     # Our callback of a commit may not have run: another one may publish before it, or fail, so that it never runs.
-    for place in [each for each in _written.places if each[1] == queue]:
-        if current().test_relay is None and not _in_transaction(connections[place[0]]):
-            _written.places.discard(place)
-            relay_of_process().put(*place)
+    aliases = [alias for alias, written_queue in _written.places if written_queue == queue]
+    for alias in aliases:
+        if current().test_relay is None and not _in_transaction(connections[alias]):
+            _written.places.discard((alias, queue))
+            relay_of_process().put(alias, queue)
 
 
 def _committed(alias: str, queue: str) -> None:
@@ -341,4 +373,5 @@ def is_missing(alias: str) -> bool:
 
 
 def _driver_dialect(connection: Any) -> Dialect:
-    return Dialect(connection.vendor, "?" if connection.vendor == "sqlite" else "%s", connection.Database.Error)
+    placeholder = "?" if connection.vendor == "sqlite" else "%s"
+    return Dialect(connection.vendor, placeholder, connection.Database.Error)

@@ -47,6 +47,8 @@ from .writes import Evidence, Writes, writes_of
 
 log = logging.getLogger("postroom")
 
+_DISCARD_ADVICE: Final = "To enqueue it in any case, pass outbox=False"
+
 Publish = Callable[[], None] | None
 """A blocking function that publishes events and raises PostroomError, or None if there are none."""
 
@@ -89,39 +91,45 @@ def hold(uses: list[Use], held: Held) -> None:
     """Adds a publish or a cancellation to the first of these sessions, and notes the others as the sessions around
     it. Raises PostroomError if the transaction for which it was called has been discarded."""
     sessions.refuse_if_late(held.name)
-    uses[0].touch()
-    held.scope, held.handling = sessions.scope.get(), id(sys.exception())
+    joined = uses[0]
+    joined.touch()
+    held.scope = sessions.scope.get()
+    held.handling = id(sys.exception())
     held.outer = [(use, use.rollbacks) for use in uses[1:]]
     if held.scope is None:
-        unbound_app.warn_if_in_request(held.name, held.binding, uses[0].user.is_pooled)
-    _add(uses[0], held)
+        unbound_app.warn_if_in_request(held.name, held.binding, joined.user.is_pooled)
+    _add(joined, held)
 
 
 def _add(use: Use, held: Held) -> None:
     session = use.session()
     assert session is not None
     writes = writes_of(session)
-    held.savepoints, held.errors = _savepoints(session), writes.errors
+    held.savepoints = _savepoints(session)
+    held.errors = writes.errors
     _held.setdefault(use, _Holding(writes)).events.append(held)
-    if (scope := held.scope) is not None:
-        # A WebSocket's scope may see any number of sessions.
-        others = {each: its for each, its in list(scope.holding.items()) if is_holding(each)}
-        scope.holding = {**others, use: None if scope.is_long else session}
+    scope = held.scope
+    if scope is not None:
+        # A WebSocket's scope may see any number of sessions, so it forgets those that hold no events any more.
+        holding = {other: kept for other, kept in list(scope.holding.items()) if is_holding(other)}
+        holding[use] = None if scope.is_long else session
+        scope.holding = holding
     if use not in _watched:
         _watched.add(use)
         weakref.finalize(session, _when_collected, use).atexit = False
     is_committing = use.committer is not None and use.committer == sessions.caller()
     if is_committing and session.is_active and _has_place(session, held.binding):
-        _write(session, use)  # the commit has run a listener that publishes
+        _write(session, use)  # The commit has run a listener that publishes.
 
 
 def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
-    found, transaction = [], session.get_nested_transaction()
+    savepoints = []
+    transaction = session.get_nested_transaction()
     while transaction is not None:
-        if transaction.nested and transaction.is_active:  # a listener of its rollback is outside it
-            found.append(weakref.ref(transaction))
+        if transaction.nested and transaction.is_active:  # A listener of a savepoint's rollback is outside it.
+            savepoints.append(weakref.ref(transaction))
         transaction = transaction.parent
-    return found
+    return savepoints
 
 
 def is_holding(use: Use) -> bool:
@@ -139,7 +147,7 @@ def uncommitted(event_id: str, binding: Binding) -> Uncommitted | None:
 
 def names() -> list[str]:
     """Returns the descriptions of the publishes and cancellations that any session holds."""
-    return [each.name for use in list(_held) for each in _events_of(use)]
+    return [held.name for use in list(_held) for held in _events_of(use)]
 
 
 def _events_of(use: Use) -> list[Held]:
@@ -152,8 +160,10 @@ def _events_of(use: Use) -> list[Held]:
 
 def before_commit(session: Session, use: Use) -> None:
     """Writes the held events into the session's transaction, unless ``_has_place`` is false even after a flush."""
-    if (events := _events_of(use)) and not _has_place(session, events[0].binding):
-        session.flush()  # a session that routes its statements shows only now whether it writes to the bound database
+    events = _events_of(use)
+    if events and not _has_place(session, events[0].binding):
+        # A session that routes its statements shows only at the flush whether it writes to the bound database.
+        session.flush()
         if not _has_place(session, events[0].binding):
             return
     _write(session, use)
@@ -162,11 +172,13 @@ def before_commit(session: Session, use: Use) -> None:
 def _has_place(session: Session, binding: Binding) -> bool:
     """Returns whether events can be written into the session's transaction. If not, they stay held, and
     ``committed`` publishes them. No relay could read the outbox of a database in memory."""
-    return current().test_relay is not None or (binding.bind_in(session) is not None and not binding.is_in_memory)
+    if current().test_relay is not None:
+        return True
+    return binding.bind_in(session) is not None and not binding.is_in_memory
 
 
 def _write(session: Session, use: Use) -> None:
-    if any(each.written_in is None for each in _events_of(use)):
+    if any(held.written_in is None for held in _events_of(use)):
         join_transaction(session, partial(write_into, use=use))
 
 
@@ -174,12 +186,12 @@ def write_into(transaction: Transaction, use: Use) -> None:
     """Writes the session's held events that are not written yet into its transaction. It is also called before a
     publish with ``connection=``, which must not overtake them."""
     writes_of(transaction.connection).has_events = True
-    named = len(transaction.written)
+    written_before = len(transaction.written)
     for held in _events_of(use):
         if held.written_in is None:
             held.write(transaction)
             held.written_in = _savepoints(transaction.connection)
-    del transaction.written[named:]  # this module warns if they are discarded
+    del transaction.written[written_before:]  # This module itself warns if they are discarded.
 
 
 # The end of a transaction
@@ -189,7 +201,9 @@ def committed(use: Use) -> Publish:
     """Removes a session's held events after its commit, and returns the ``Publish`` for those that were not
     written."""
     holding = _held.pop(use, None)
-    return None if holding is None else _publisher([each for each in holding.events if each.written_in is None])
+    if holding is None:
+        return None
+    return _publisher([held for held in holding.events if held.written_in is None])
 
 
 def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
@@ -197,14 +211,17 @@ def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
     events that were written inside the savepoint count as not written again."""
     if savepoint is None:
         _held.pop(use, None)
-    elif (holding := _held.get(use)) is not None:
-        gone = weakref.ref(savepoint)
-        holding.events = [each for each in holding.events if gone not in each.savepoints]
-        for each in holding.events:
-            if gone in (each.written_in or ()):
-                each.written_in = None
-        if not holding.events:
-            del _held[use]
+        return
+    holding = _held.get(use)
+    if holding is None:
+        return
+    undone = weakref.ref(savepoint)
+    holding.events = [held for held in holding.events if undone not in held.savepoints]
+    for held in holding.events:
+        if held.written_in is not None and undone in held.written_in:
+            held.written_in = None
+    if not holding.events:
+        del _held[use]
 
 
 # Settling without a commit or a rollback
@@ -214,7 +231,9 @@ def before_response(use: Use) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, and writes the others into their
     transaction where it can. Raises PostroomError or the database's error if an event cannot be stored."""
     publish = _release_for_client(use)
-    if (session := use.session()) is not None and (holding := _held.get(use)) and _can_store_early(session, holding):
+    session = use.session()
+    holding = _held.get(use)
+    if session is not None and holding is not None and _can_store_early(session, holding):
         _write(session, use)
     return publish
 
@@ -222,24 +241,27 @@ def before_response(use: Use) -> Publish:
 def before_chunk(started: int, use: Use) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, before a chunk of a streamed response. A
     transaction that was begun explicitly after ``started``, the moment of the response's start, keeps its events."""
-    transaction = None if (session := use.session()) is None else session.get_transaction()
-    is_explicit = transaction is not None and transaction.origin is SessionTransactionOrigin.BEGIN
-    if session is not None and is_explicit and writes_of(session).began > started:
-        return None
+    session = use.session()
+    if session is not None:
+        transaction = session.get_transaction()
+        is_explicit = transaction is not None and transaction.origin is SessionTransactionOrigin.BEGIN
+        if is_explicit and writes_of(session).began > started:
+            return None
     return _release_for_client(use)
 
 
 def _release_for_client(use: Use) -> Publish:
-    if use.managed or (holding := _held.get(use)) is None:
+    holding = _held.get(use)
+    if use.managed or holding is None:
         return None
-    depends = _dependence(holding)
-    for held, answer in depends.items():
-        if answer is None:
+    dependence = _dependence(holding)
+    for held, depends in dependence.items():
+        if depends is None:
             raise NotPublished(
                 f"{held.name} is not stored, because the transaction that it has joined has failed or lost its "
                 "connection. After a database error that you catch, call session.rollback() and enqueue it again"
             )
-    return _release(use, [each for each in depends if not depends[each]])
+    return _release(use, [held for held, depends in dependence.items() if not depends])
 
 
 def _can_store_early(session: Session, holding: _Holding) -> bool:
@@ -255,9 +277,10 @@ def _can_store_early(session: Session, holding: _Holding) -> bool:
 def scope_ended(use: Use) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, when a session outlives its request,
     worker or step. The other events stay held, and so do all those of a managed session."""
-    if use.managed or (holding := _held.get(use)) is None:
+    holding = _held.get(use)
+    if use.managed or holding is None:
         return None
-    return _release(use, [each for each, depends in _dependence(holding).items() if depends is False])
+    return _release(use, [held for held, depends in _dependence(holding).items() if depends is False])
 
 
 def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -> Publish:
@@ -265,33 +288,51 @@ def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -
     discards the others with a warning. A managed session keeps the former.
 
     ``error`` is the exception that has ended the session. Without ``may_ask``, the database is not queried."""
-    if (holding := _held.get(use)) is None:
+    holding = _held.get(use)
+    if holding is None:
         return None
-    depends = _dependence(holding, may_ask)
-    holding.events = [each for each in depends if depends[each] is False]
-    for held in depends:
-        if depends[held] is not False:
-            _warn(held, "its session ended without committing its changes")
+    dependence = _dependence(holding, may_ask)
+    holding.events = [held for held, depends in dependence.items() if depends is False]
+    for held, depends in dependence.items():
+        if depends is not False:
+            log.warning(
+                "%s is discarded, because its session ended without committing its changes. %s",
+                held.name,
+                _DISCARD_ADVICE,
+            )
     # Postroom commits a managed session even after the application has closed it.
-    return _release(use, [] if use.managed else holding.events, error)
+    released = [] if use.managed else holding.events
+    return _release(use, released, error)
 
 
 def collect_in(managed: Use) -> None:
     """Moves the events that depend on no write from the sessions that a ``once`` worker has left open to its
     ``managed`` session."""
     seen: set[Use] = set()
-    while (
-        inner := {use for use in list(_held) if any(managed in dict(each.outer) for each in _events_of(use))} - seen
-    ):
-        seen.add(use := max(inner, key=lambda each: each.number))  # it may hand its events to an older one
-        if (publish := scope_ended(use)) is not None:
-            call_blocking(publish)  # these are from before the transaction
+    while True:
+        inner = [use for use in list(_held) if use not in seen and _holds_events_inside(use, managed)]
+        if not inner:
+            return
+        # The newest session goes first, because it may hand its events to an older one.
+        newest = max(inner, key=lambda use: use.number)
+        seen.add(newest)
+        publish = scope_ended(newest)
+        if publish is not None:
+            call_blocking(publish)  # These events are from before the transaction.
+
+
+def _holds_events_inside(use: Use, outer: Use) -> bool:
+    """Returns whether the session holds an event that was published while ``outer`` was open around it."""
+    return any(outer in dict(held.outer) for held in _events_of(use))
 
 
 def release_unchanged() -> None:
     """Publishes the held events that depend on no write, of every session that has committed before."""
     for use in list(_held):
-        if use.committed and (publish := scope_ended(use)) is not None:
+        if not use.committed:
+            continue
+        publish = scope_ended(use)
+        if publish is not None:
             publish()
 
 
@@ -299,9 +340,10 @@ def _dependence(holding: _Holding, may_ask: bool = True) -> dict[Held, bool | No
     """Returns for each held event whether it depends on uncommitted writes, or None if that cannot be known. Without
     ``may_ask``, the database is not queried."""
     writes = holding.writes
-    if may_ask and (answer := writes.exist()) is not None:
-        return dict.fromkeys(holding.events, answer)
-    return {each: _dependence_without_answer(each, writes) for each in holding.events}
+    has_writes = writes.exist() if may_ask else None
+    if has_writes is not None:
+        return dict.fromkeys(holding.events, has_writes)
+    return {held: _dependence_without_answer(held, writes) for held in holding.events}
 
 
 def _dependence_without_answer(held: Held, writes: Writes) -> bool | None:
@@ -309,43 +351,58 @@ def _dependence_without_answer(held: Held, writes: Writes) -> bool | None:
         return True
     if writes.evidence is Evidence.ONLY_READS:
         return False
-    if not writes.errors:  # the connection is lost, and the application does not know it
+    if not writes.errors:  # The connection is lost, and the application does not know it.
         return None
-    if held.errors == writes.errors:  # it was published after the application saw the failure
+    if held.errors == writes.errors:  # The event was published after the application saw the failure.
         return False
-    return True if writes.evidence is Evidence.WRITES else None
+    if writes.evidence is Evidence.WRITES:
+        return True
+    return None
 
 
 def _release(use: Use, events: list[Held], error: BaseException | None = None) -> Publish:
     """Removes these events from a session that has not written, and returns the ``Publish`` for those that no open
     session around it takes over. An event is discarded with a warning if the code that published it has failed before
     the session committed, or if a session around it was rolled back."""
-    if (holding := _held.get(use)) is None:  # another thread has settled them
+    holding = _held.get(use)
+    if holding is None:  # Another thread has settled them.
         return None
-    leaving, remaining = set(events), []
-    holding.events = [each for each in holding.events if each not in leaving]
+    leaving = set(events)
+    holding.events = [held for held in holding.events if held not in leaving]
     if not holding.events:
         _held.pop(use, None)
+    to_publish = []
     for held in events:
-        failed = (error is not None and id(error) != held.handling) or (held.scope is not None and held.scope.failed)
+        has_raised = error is not None and id(error) != held.handling
+        scope_has_failed = held.scope is not None and held.scope.failed
         follows_commit = use.committed and use.committed_in is held.scope
-        # After its own commit an event belongs to no other session, unless that commit was only a savepoint's.
-        held.outer = [(each, before) for each, before in held.outer if each.managed or not follows_commit]
-        outer = next((each for each, _ in held.outer if each.is_open and each.session() is not None), None)
-        if failed and not follows_commit:
-            _warn(held, "the code that enqueued it failed before its session committed")
-        elif any(each.rollbacks != before for each, before in held.outer):
-            _warn(held, "the session around it was rolled back")
-        elif outer is not None:
-            held.outer = [each for each in held.outer if each[0] is not outer]
-            _add(outer, held)
+        if follows_commit:
+            # After its own commit an event belongs to no other session, unless that commit was only a savepoint's.
+            held.outer = [(outer, rollbacks) for outer, rollbacks in held.outer if outer.managed]
+        successor = _first_open_outer(held)
+        if (has_raised or scope_has_failed) and not follows_commit:
+            log.warning(
+                "%s is discarded, because the code that enqueued it failed before its session committed. %s",
+                held.name,
+                _DISCARD_ADVICE,
+            )
+        elif any(outer.rollbacks != rollbacks for outer, rollbacks in held.outer):
+            log.warning(
+                "%s is discarded, because the session around it was rolled back. %s", held.name, _DISCARD_ADVICE
+            )
+        elif successor is not None:
+            held.outer = [(outer, rollbacks) for outer, rollbacks in held.outer if outer is not successor]
+            _add(successor, held)
         else:
-            remaining.append(held)
-    return _publisher(remaining)
+            to_publish.append(held)
+    return _publisher(to_publish)
 
 
-def _warn(held: Held, why: str) -> None:
-    log.warning("%s is discarded, because %s. To enqueue it in any case, pass outbox=False", held.name, why)
+def _first_open_outer(held: Held) -> Use | None:
+    for outer, _ in held.outer:
+        if outer.is_open and outer.session() is not None:
+            return outer
+    return None
 
 
 # Publishing
@@ -357,24 +414,29 @@ def _publisher(events: list[Held]) -> Publish:
 
 def _publish(events: list[Held]) -> None:
     """Publishes at once, or through the outbox if the broker is unavailable. Raises PostroomError if both fail."""
-    for done, held in enumerate(events):
+    for index, held in enumerate(events):
         try:
             held.at_once()
         except PostroomError as error:
-            if _write_to_outbox(events[done:]):
+            unpublished = events[index:]
+            if _write_to_outbox(unpublished):
                 return
-            for lost in events[done:]:
-                fate = "may not be" if lost is held and isinstance(error, PublishUnknown) else "is not"
-                log.error(
-                    "%s %s stored, because neither the broker nor an outbox took it: %s", lost.name, fate, error
-                )
+            for lost in unpublished:
+                if lost is held and isinstance(error, PublishUnknown):
+                    log.error(
+                        "%s may not be stored, because neither the broker nor an outbox took it: %s", lost.name, error
+                    )
+                else:
+                    log.error(
+                        "%s is not stored, because neither the broker nor an outbox took it: %s", lost.name, error
+                    )
             raise
 
 
 def _write_to_outbox(events: list[Held]) -> bool:
     """Writes the events in a transaction of their own. Returns whether it has committed."""
     binding = events[0].binding
-    with suppress(PostroomError, SQLAlchemyError):  # the broker's error is raised instead
+    with suppress(PostroomError, SQLAlchemyError):  # The caller raises the broker's error instead.
         if not (binding.is_in_memory or binding.is_broker):
             with binding.outbox_engine.begin() as connection:
                 join_transaction(connection, lambda transaction: [held.write(transaction) for held in events])
@@ -387,15 +449,16 @@ def _write_to_outbox(events: list[Held]) -> bool:
 
 def _when_collected(use: Use) -> None:
     if is_holding(use):
-        with suppress(RuntimeError):  # the process is exiting, and does it then
-            start(partial(_abandoned, use), "postroom-session")  # a destructor must not wait for a database
+        with suppress(RuntimeError):  # The process is exiting, so ``_at_exit`` settles the events.
+            start(partial(_abandoned, use), "postroom-session")  # A destructor must not wait for a database.
 
 
 def _abandoned(use: Use, error: Any = None) -> None:
-    with _collected, suppress(PostroomError):  # it is logged
-        marks = [] if (holding := _held.get(use)) is None else holding.writes.marks
+    with _collected, suppress(PostroomError):  # ``_publish`` has logged the error.
+        holding = _held.get(use)
+        marks = [] if holding is None else holding.writes.marks
         publish = closed(use, error)
-        marks.clear()  # this returns the connections to their pool
+        marks.clear()  # This returns the connections to their pool.
         if publish is not None:
             publish()
 
@@ -408,4 +471,4 @@ def _at_exit() -> None:
 
 
 process_hooks.publishing_at_exit.insert(0, _at_exit)
-register_at_fork(after_in_child=_held.clear)  # they are the parent's
+register_at_fork(after_in_child=_held.clear)  # The held events belong to the parent.

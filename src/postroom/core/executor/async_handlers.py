@@ -42,13 +42,15 @@ class Slots:
             self._enforce_later()
         if self.free:
             return self.free.pop()
-        self.all.append(Slot(self._scoreboard))
-        self.all[-1].claim()
-        return self.all[-1]
+        slot = Slot(self._scoreboard)
+        self.all.append(slot)
+        slot.claim()
+        return slot
 
     def _enforce_later(self) -> None:
         self._scoreboard.loop_due = time.monotonic() + ENFORCE_INTERVAL
-        self._timer = None if self._loop is None else self._loop.call_later(ENFORCE_INTERVAL, self._enforce)
+        if self._loop is not None:
+            self._timer = self._loop.call_later(ENFORCE_INTERVAL, self._enforce)
 
     def _enforce(self) -> None:
         self._timer = None
@@ -70,9 +72,8 @@ class HandlerTasks:
         self._report = report
         self._slots = slots
         self._waiting: deque[ItemOrBatch] = deque()
-        self._unstarted: dict[
-            Slot, ItemOrBatch
-        ] = {}  # they have a task, but another may block the loop before it runs
+        self._unstarted: dict[Slot, ItemOrBatch] = {}
+        """The events whose task has not run yet. Another task may block the loop, so they can still be recalled."""
         self._is_batch = report.runner.kind.is_batch
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
@@ -81,7 +82,10 @@ class HandlerTasks:
     def put(self, items: list[Item], slots: int) -> None:
         """Queues events to be consumed, ``slots`` at a time. For a batch worker they are one batch."""
         self._report.slots = slots
-        self._waiting.extend([list(items)] if self._is_batch else items)
+        if self._is_batch:
+            self._waiting.append(list(items))
+        else:
+            self._waiting.extend(items)
         self._loop.call_soon_threadsafe(self._begin)
 
     @property
@@ -91,15 +95,20 @@ class HandlerTasks:
 
     def recall(self) -> list[int]:
         """Removes the events that have not started. Returns their places."""
-        jobs = [job for slot in self._unstarted.copy() if (job := self._unstarted.pop(slot, None)) is not None]
-        while (job := self._next()) is not None:
-            jobs.append(job)
-        return [item.place for job in jobs for item in items_of(job)]
+        recalled = []
+        for slot in self._unstarted.copy():
+            # The loop's thread pops these too. The thread whose ``pop`` returns the work owns it.
+            work = self._unstarted.pop(slot, None)
+            if work is not None:
+                recalled.append(work)
+        while (work := self._next()) is not None:
+            recalled.append(work)
+        return [item.place for work in recalled for item in items_of(work)]
 
     def _next(self) -> ItemOrBatch | None:
         try:
             return self._waiting.popleft()
-        except IndexError:  # perhaps another thread has just taken it
+        except IndexError:  # Another thread may have just taken the last one.
             return None
 
     def end(self) -> Future[None]:
@@ -109,22 +118,26 @@ class HandlerTasks:
         return self._end
 
     def _begin(self) -> None:
-        while len(self._tasks) < self._report.slots and (job := self._next()) is not None:
-            if len(self._tasks) >= self._report.slots:  # ``put`` has lowered the number just now
-                self._waiting.appendleft(job)
+        while len(self._tasks) < self._report.slots:
+            work = self._next()
+            if work is None:
+                break
+            if len(self._tasks) >= self._report.slots:  # ``put`` has lowered the slots just now.
+                self._waiting.appendleft(work)
                 break
             slot = self._slots.take()
-            self._unstarted[slot] = job
+            self._unstarted[slot] = work
             task = self._loop.create_task(self._consume(slot), context=self._runner.context.copy())
-            self._tasks.add(task)  # the loop itself holds it weakly
+            self._tasks.add(task)  # The loop itself holds only a weak reference.
             task.add_done_callback(partial(self._ended, slot))
         if self._end is not None and not self._end.done() and not self._tasks:
             self._end.set_result(None)
 
     def _ended(self, slot: Slot, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
-        if (job := self._unstarted.pop(slot, None)) is not None:
-            self._waiting.appendleft(job)
+        work = self._unstarted.pop(slot, None)
+        if work is not None:  # The task was cancelled before it started.
+            self._waiting.appendleft(work)
         self._slots.free.append(slot)
         self._begin()
 
@@ -132,15 +145,23 @@ class HandlerTasks:
         runner = self._runner
         task = asyncio.current_task()
         assert task is not None
-        # The signal's handler runs on the main thread, but only this thread may cancel the task.
-        slot.interrupt = lambda: (self._loop.call_soon_threadsafe(_cancel, task, slot.statements), None)[1]
+
+        def interrupt() -> None:
+            # The signal's handler runs on the main thread, but only the loop's thread may cancel the task.
+            self._loop.call_soon_threadsafe(_cancel, task, slot.statements)
+
+        slot.interrupt = interrupt
         slot.stack = partial(of_task, task)
         runner.compose()
         if runner.has_database:
             slot.begin()
-        with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
-            if (job := self._unstarted.pop(slot, None)) is not None:  # otherwise it was recalled
-                await (self._attempt_batch(job, slot) if isinstance(job, list) else self._attempt(job, slot))
+        around_delivery = entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND
+        with around_delivery:
+            work = self._unstarted.pop(slot, None)  # It is gone if it has been recalled.
+            if isinstance(work, list):
+                await self._attempt_batch(work, slot)
+            elif work is not None:
+                await self._attempt(work, slot)
         slot.vacate()
 
     async def _attempt(self, item: Item, slot: Slot) -> None:
@@ -149,48 +170,61 @@ class HandlerTasks:
         reply: bytes | None = None
         try:
             slot.arm(item.place)
-            payload = await runner.open_async(item) if runner.may_block(item) else runner.open(item)
-            events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
+            if runner.may_block(item):
+                payload = await runner.open_async(item)
+            else:
+                payload = runner.open(item)
+            events = (event_of(runner.name, item),)
+            restart = partial(_restart_time_limit, slot, slot.started)
             attempt = Attempt(
                 runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping, slot.interruption
             )
             returned = await runner.call(attempt)
             if item.headers and h.awaits_result(item.headers):
                 reply = await runner.deliver_result_async(attempt, returned)
-        except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
+        except BaseException as raised:  # noqa: BLE001 - Whatever a worker raises is its failure.
             error = raised
-        why = slot.disarm()
-        self._report.settle(
-            item, error if error is None else _cause(error, why), reply, slot.started, not self._waiting
-        )
+        interruption = slot.disarm()
+        if error is not None:
+            error = _cause(error, interruption)
+        self._report.settle(item, error, reply, slot.started, idle=not self._waiting)
 
     async def _attempt_batch(self, items: list[Item], slot: Slot) -> None:
         """Decodes and consumes a batch, and reports the outcomes. An event that cannot be decoded fails alone. If the
         batch fails, its halves are queued as the next batches, and so get tasks of their own."""
-        report, runner = self._report, self._runner
+        report = self._report
+        runner = self._runner
         report.scoreboard.mark_all([item.place for item in items], RUNNING)
-        good: list[Opened] = []
+        decoded: list[Opened] = []
         for item in items:
             try:
-                slot.arm(item.place)  # decoding runs the application's code too
-                payload = await runner.open_async(item) if runner.may_block(item) else runner.open(item)
-                good.append((item, event_of(runner.name, item), payload))
-            except BaseException as raised:  # noqa: BLE001 - it is the failure of this event
-                report.settle(item, _cause(raised, slot.disarm()), None, slot.started, False)
+                slot.arm(item.place)  # Decoding runs the application's code too.
+                if runner.may_block(item):
+                    payload = await runner.open_async(item)
+                else:
+                    payload = runner.open(item)
+                decoded.append((item, event_of(runner.name, item), payload))
+            except BaseException as raised:  # noqa: BLE001 - It is the failure of this event alone.
+                interruption = slot.disarm()
+                report.settle(item, _cause(raised, interruption), reply=None, started=slot.started, idle=False)
+        if not decoded:
+            slot.disarm()
+            return
+        first_item, _, _ = decoded[0]
         error: BaseException | None = None
         try:
-            if good:
-                slot.arm(good[0][0].place)
-                with marking_done(report, good):
-                    await runner.call(begin_part(report, good, partial(_restart_time_limit, slot, slot.started)))
-        except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
+            slot.arm(first_item.place)
+            with marking_done(report, decoded):
+                restart = partial(_restart_time_limit, slot, slot.started)
+                await runner.call(begin_part(report, decoded, restart))
+        except BaseException as raised:  # noqa: BLE001 - Whatever a worker raises is its failure.
             error = raised
-        why = slot.disarm()
-        if good:
-            halves = end_part(
-                report, good, error if error is None else _cause(error, why), slot.started, not self._waiting
-            )
-            self._waiting.extendleft([item for item, _, _ in half] for half in reversed(halves))
+        interruption = slot.disarm()
+        if error is not None:
+            error = _cause(error, interruption)
+        halves = end_part(report, decoded, error, slot.started, idle=not self._waiting)
+        for half in reversed(halves):
+            self._waiting.appendleft([item for item, _, _ in half])
 
 
 def _cancel(task: "asyncio.Task[None]", statements: StatementScope) -> None:
@@ -198,12 +232,12 @@ def _cancel(task: "asyncio.Task[None]", statements: StatementScope) -> None:
         statements.cancel()
 
 
-def _cause(error: BaseException, why: BaseException | None) -> BaseException:
-    """Returns the exception to report for a worker's ``error``. A CancelledError is replaced by ``why``, the
+def _cause(error: BaseException, interruption: BaseException | None) -> BaseException:
+    """Returns the exception to report for a worker's ``error``. A CancelledError is replaced by ``interruption``, the
     exception for which the slot has cancelled the task. Without one, it gets a message if it has none."""
     if isinstance(error, asyncio.CancelledError):
-        if why is not None:
-            return why.with_traceback(error.__traceback__)
+        if interruption is not None:
+            return interruption.with_traceback(error.__traceback__)
         if not error.args:
             error.args = ("its task was cancelled, by its own worker or by one that cancelled all tasks",)
     return error

@@ -29,17 +29,18 @@ Opened = tuple[Item, Event, Any]
 """An event of a batch, with its decoded payload."""
 
 
-def items_of(job: ItemOrBatch) -> list[Item]:
-    return job if isinstance(job, list) else [job]
+def items_of(work: ItemOrBatch) -> list[Item]:
+    return work if isinstance(work, list) else [work]
 
 
 def consume_one(report: OutcomeReport, item: Item, slot: Slot, idle: bool) -> None:
-    """Consumes one event on the calling thread, and reports its outcome. ``idle``: no other event waits behind it."""
+    """Consumes one event on the calling thread, and reports its outcome. ``idle`` means that no other event waits
+    behind it."""
     runner = report.runner
     runner.compose()
     if runner.around_delivery:
         runner.context.copy().run(_surrounded, _consume_one, report, item, slot, idle)
-    else:  # even a "with" that does nothing would take half a microsecond
+    else:  # Even a "with" that does nothing would take half a microsecond.
         runner.context.copy().run(_consume_one, report, item, slot, idle)
 
 
@@ -65,26 +66,32 @@ def consume_batch(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
 
 
 def _consume_parts(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
-    runner, scoreboard = report.runner, report.scoreboard
+    runner = report.runner
     if runner.has_database:
         slot.begin()
-    scoreboard.mark_all([item.place for item in items], RUNNING)
-    good: list[Opened] = []
-    bad = 0
-    while (opened := len(good) + bad) < len(items):
+    report.scoreboard.mark_all([item.place for item in items], RUNNING)
+    decoded: list[Opened] = []
+    failures = 0
+    index = 0
+    while index < len(items):
         # Decoding runs the application's code too (upgrade, validators), so it has the time limit as well.
-        _, error = _attempt(slot, items[opened].place, copy_context().run, _open, runner, items[opened:], good)
-        if error is not None and (opened := len(good) + bad) < len(items):
-            bad += 1
-            report.settle(items[opened], error, None, slot.started, False)
-    stack = [good] if good else []
+        _, error = _attempt(slot, items[index].place, copy_context().run, _open, runner, items[index:], decoded)
+        index = len(decoded) + failures
+        # An interruption may arrive after the last event is decoded, and then belongs to none of them.
+        if error is not None and index < len(items):
+            report.settle(items[index], error, reply=None, started=slot.started, idle=False)
+            failures += 1
+            index += 1
+    stack = [decoded] if decoded else []
     while stack:
         part = stack.pop()
+        first_item, _, _ = part[0]
         attempt = begin_part(report, part, slot.restart)
         with marking_done(report, part):
-            _, error = _attempt(slot, part[0][0].place, copy_context().run, runner.call, attempt)
-        # The first half is on top, so events keep their order.
-        stack += reversed(end_part(report, part, error, slot.started, not stack))
+            _, error = _attempt(slot, first_item.place, copy_context().run, runner.call, attempt)
+        halves = end_part(report, part, error, slot.started, idle=not stack)
+        # The first half goes on top, so that events keep their order.
+        stack += reversed(halves)
 
 
 def begin_part(report: OutcomeReport, part: list[Opened], restart_time_limit: Callable[..., None]) -> Attempt:
@@ -98,12 +105,13 @@ def begin_part(report: OutcomeReport, part: list[Opened], restart_time_limit: Ca
 def marking_done(report: OutcomeReport, part: list[Opened]) -> AbstractContextManager[None]:
     """Returns a context manager in which ``Event.done`` marks these events as finished on the scoreboard, which
     survives a crash. It does nothing for a worker with ``once``."""
-    if report.runner.options.once:  # a failure rolls back what the worker has done
+    if report.runner.options.once:  # A failure rolls back what the worker has done.
         return nullcontext()
-    places: dict[int, int] = {}  # by the identity of the ``Event``, because a batch may have the same id twice
+    # The key is the identity of the ``Event``, because a batch may have the same id twice.
+    places: dict[int, int] = {}
 
     def mark(done: Event) -> None:
-        if len(places) < len(part):  # most workers never call it
+        if len(places) < len(part):  # The places are filled in late, because most workers never call this.
             places.update({id(event): item.place for item, event, _ in part})
         if id(done) in places:
             report.scoreboard.states[places[id(done)]] = FINISHED
@@ -123,27 +131,29 @@ def end_part(
         report.done(places, time.monotonic() - started, idle)
         return []
     done = {place for place in places if report.scoreboard.states[place] == FINISHED}
-    rest = [each for each in part if each[0].place not in done]
-    if rest and (len(part) == 1 or asks_for_hold(error)):
+    done_in_order = [place for place in places if place in done]
+    unfinished = [(item, event, payload) for item, event, payload in part if item.place not in done]
+    if unfinished and (len(part) == 1 or asks_for_hold(error)):
         if done:
-            report.done([place for place in places if place in done], time.monotonic() - started, True)
-        for item, _, _ in rest:
+            report.done(done_in_order, time.monotonic() - started, idle=True)
+        for item, _, _ in unfinished:
             report.settle(item, error, None, started, idle)
         return []
-    report.scoreboard.mark_all([item.place for item, _, _ in rest], SENT)
-    if not rest:
+    report.scoreboard.mark_all([item.place for item, _, _ in unfinished], SENT)
+    if not unfinished:
         log.error("a batch of %s has raised after all its events were done", report.runner.name, exc_info=error)
     drop_tracebacks(error)
     if done:
-        report.done([place for place in places if place in done], time.monotonic() - started, True)
-    return [half for half in (rest[: len(rest) // 2], rest[len(rest) // 2 :]) if half]
+        report.done(done_in_order, time.monotonic() - started, idle=True)
+    middle = len(unfinished) // 2
+    return [half for half in (unfinished[:middle], unfinished[middle:]) if half]
 
 
-def _open(runner: QueueRunner, items: list[Item], good: list[Opened]) -> None:
-    """Decodes the events and appends them to ``good``. Raises at the first event that cannot run."""
+def _open(runner: QueueRunner, items: list[Item], decoded: list[Opened]) -> None:
+    """Decodes the events and appends them to ``decoded``. Raises at the first event that cannot run."""
     for item in items:
         payload = runner.open(item)
-        good.append((item, event_of(runner.name, item), payload))
+        decoded.append((item, event_of(runner.name, item), payload))
 
 
 def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> tuple[T | None, BaseException | None]:
@@ -155,13 +165,13 @@ def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> 
         try:
             slot.arm(place)
             result = act(*arguments)
-        except BaseException as raised:  # noqa: BLE001 - sys.exit in a worker is a failure like any other
+        except BaseException as raised:  # noqa: BLE001 - sys.exit in a worker is a failure like any other.
             error = raised
         fired = slot.disarm()
         if fired is not None and type(error) is type(fired) and error is not None:
-            error.args = fired.args  # only a class can be raised in another thread
-    except BaseException as late:  # noqa: BLE001 - a worker may choose the exception of its time limit
-        # Raised after the worker had ended, and before disarm.
+            error.args = fired.args  # Only a class can be raised in another thread, so the message was lost.
+    except BaseException as late:  # noqa: BLE001 - A worker may choose the exception of its time limit.
+        # The interruption has arrived after the worker ended, and before the slot was disarmed.
         error = late
         slot.disarm()
     return result, error

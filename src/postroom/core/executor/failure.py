@@ -53,29 +53,52 @@ def failure(
     retry rule. ``checkpointed`` means that the attempt has stored progress. Never raises, although reading an
     exception runs the application's code."""
     try:
-        signals = (kind for signal, kind in _KINDS.items() if isinstance(error, signal))
-        kind = error.kind if isinstance(error, Undecodable) else next(signals, FailureKind.FAILED)
+        kind = _kind_of(error)
         info = exception_text.info(error) if kind is FailureKind.FAILED else _reason_of(error)
-        rule, after = rule_for(error, rules), 0.0
+        rule = rule_for(error, rules)
+        after = 0.0
         if isinstance(error, Retry):
             rule = RetryRule(error.max_attempts)
-            after = Retry(after=error.after).after  # checked again: it may have been changed
+            # A new signal validates the delay again, because the application may have changed the attribute.
+            after = Retry(after=error.after).after
         elif rule.drop and kind is FailureKind.FAILED:
             kind = FailureKind.DROP
-        traced = (
-            kind in (FailureKind.FAILED, FailureKind.BURY, FailureKind.CANCELLED)
-            or (kind is FailureKind.RETRY and rule.max_attempts is not None)
-            or (kind is FailureKind.REPUBLISHED and error.__cause__ is not None)
+        trace = exception_text.of_worker(error) if _needs_traceback(error, kind, rule) else ""
+        failed = Failed(
+            kind,
+            info,
+            trace,
+            after,
+            seconds,
+            rule.max_attempts,
+            rule.backoff,
+            checkpointed,
+            queue=queue,
+            places=[place],
         )
-        trace = exception_text.of_worker(error) if traced else ""
-        overrides = rule.max_attempts, rule.backoff
-        failed = Failed(kind, info, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
         failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
         failed.hold = asks_for_hold(error) and after > 0
         return failed
-    except BaseException as broken:  # noqa: BLE001 - see above
+    except BaseException as broken:  # noqa: BLE001 - Reading the exception may raise anything.
         info = ErrorInfo(type(error).__name__, f"(it cannot be shown: reading it raised {type(broken).__name__})")
         return Failed(FailureKind.FAILED, info, "", 0.0, seconds, queue=queue, places=[place])
+
+
+def _kind_of(error: BaseException) -> FailureKind:
+    if isinstance(error, Undecodable):
+        return error.kind
+    for signal, kind in _KINDS.items():
+        if isinstance(error, signal):
+            return kind
+    return FailureKind.FAILED
+
+
+def _needs_traceback(error: BaseException, kind: FailureKind, rule: RetryRule) -> bool:
+    if kind is FailureKind.RETRY:
+        return rule.max_attempts is not None
+    if kind is FailureKind.REPUBLISHED:
+        return error.__cause__ is not None
+    return kind in (FailureKind.FAILED, FailureKind.BURY, FailureKind.CANCELLED)
 
 
 def asks_for_hold(error: BaseException) -> bool:

@@ -23,10 +23,14 @@ from .freeing import drop_tracebacks
 from .protocol import CUT_OFF, FINISHED, Done, GaveBack, Item, Logged, Scoreboard, Up, UsedDatabase
 from .runner import QueueRunner
 
-MAX_BUFFERED: Final = 100  # events that are reported in one message
-SLOW_EVENT: Final = 0.005  # seconds of run time from which an event is reported with its own time
-MAX_BUFFERED_SECONDS: Final = prefetch.AHEAD_SECONDS / 2  # of run time, so that more events arrive in time
-FLUSH_INTERVAL: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
+MAX_BUFFERED: Final = 100
+"""The most events that are reported in one message."""
+SLOW_EVENT: Final = 0.005
+"""Seconds of run time from which an event is reported with its own time."""
+MAX_BUFFERED_SECONDS: Final = prefetch.AHEAD_SECONDS / 2
+"""Seconds of run time after which the buffered outcomes are sent, so that more events arrive in time."""
+FLUSH_INTERVAL: Final = 0.05
+"""Seconds for which an outcome stays buffered, if the next event is slow."""
 
 
 class OutcomeReport:
@@ -58,30 +62,35 @@ class OutcomeReport:
         self._peak = 0
         self.runner = runner
         self.scoreboard = scoreboard
-        self._send = self._send_now = send
+        self._send_now = send
+        self._send = send
         self._lines: deque[tuple[str, LogLine]] = deque()
         self._sending_lines = threading.Lock()
         if runner.queue.keep_details:
             kept_log.listen(runner.name, self._keep_line)
             self._send = self._send_after_lines
-        self._watches_database = runner.has_database  # until the worker has used it
+        self._watches_database = runner.has_database  # It stops once the worker has used the database.
         self._records_starts = runner.policy.records_starts
         self._lock = threading.Lock()
-        self._places: list[int] = []
-        self._seconds = 0.0
-        self._unsent: list[Done] = []  # these precede ``_places``
-        self._buffered_seconds = 0.0  # of both
-        self._due = math.inf  # when they must be sent
+        # The buffer is ``_unsent``, followed by an open group of quick successes that will become one outcome.
+        self._unsent: list[Done] = []
+        self._group_places: list[int] = []
+        self._group_seconds = 0.0
+        self._buffered_seconds = 0.0
+        self._due = math.inf
+        """When the buffer must be sent, in monotonic seconds."""
 
     def settle(
         self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
     ) -> None:
         """Reports the outcome of one event: its ``error``, its ``reply``, or plain success, which may be buffered
-        unless ``idle``. An event that was recalled or cut off is given back
-        instead. ``started`` is a monotonic time."""
-        seconds, place = time.monotonic() - started, item.place
+        unless ``idle``. An event that was recalled or cut off is given back instead. ``started`` is a monotonic
+        time."""
+        seconds = time.monotonic() - started
+        place = item.place
         if self._memory_limit and not isinstance(error, Recalled) and self._memory() >= self._memory_limit:
-            self.is_over_memory = idle = True
+            self.is_over_memory = True
+            idle = True
         if self._watches_database and _has_used_database(error):
             self.used_database()
         if error is not None:
@@ -99,8 +108,11 @@ class OutcomeReport:
                 self._send(failed)
             return
         attempt = running.get()
-        steps = attempt.steps if attempt is not None and attempt.messages[0] is item else None
-        if reply is not None or (steps is not None and steps.caught):
+        steps = None
+        if attempt is not None and attempt.messages[0] is item:
+            steps = attempt.steps
+        has_caught_errors = steps is not None and steps.caught
+        if reply is not None or has_caught_errors:
             with self._lock:
                 self._flush()
                 self._send(self._outcome([place], seconds, reply, steps))
@@ -118,12 +130,13 @@ class OutcomeReport:
         """Buffers successes that are already marked on the scoreboard, and sends the buffer if it is full or no other
         event waits (``idle``). The broker acknowledges several events at the cost of one."""
         with self._lock:
-            if seconds >= SLOW_EVENT or steps is not None:  # alone, so that the log can say how long it took
+            if seconds >= SLOW_EVENT or steps is not None:
+                # It gets an outcome of its own, so that the log can say how long it took.
                 self._close_group()
                 self._unsent.append(self._outcome(places, seconds, None, steps))
             else:
-                self._places += places
-                self._seconds += seconds
+                self._group_places += places
+                self._group_seconds += seconds
             self._buffered_seconds += seconds
             # If starts are recorded, a success that the broker does not know of becomes a crash when the consumer is
             # killed. Otherwise the limit is for each slot, as is the work that the consumer sends ahead.
@@ -131,7 +144,7 @@ class OutcomeReport:
             if (
                 idle
                 or self._buffered_seconds >= MAX_BUFFERED_SECONDS * share
-                or len(self._places) + len(self._unsent) >= MAX_BUFFERED
+                or len(self._group_places) + len(self._unsent) >= MAX_BUFFERED
             ):
                 self._flush()
             elif self._due == math.inf:
@@ -163,19 +176,25 @@ class OutcomeReport:
     def _send_after_lines(self, *messages: Up) -> None:
         with self._sending_lines:
             lines = [self._lines.popleft() for _ in range(len(self._lines))]
-            self._send_now(*([Logged(self.runner.name, lines)] if lines else []), *messages)
+            if lines:
+                self._send_now(Logged(self.runner.name, lines), *messages)
+            else:
+                self._send_now(*messages)
 
     def _flush(self) -> None:
         self._close_group()
         self._due = math.inf
         if self._unsent:
-            unsent, self._unsent, self._buffered_seconds = self._unsent, [], 0.0
+            unsent = self._unsent
+            self._unsent = []
+            self._buffered_seconds = 0.0
             self._send(*unsent)
 
     def _close_group(self) -> None:
-        if self._places:
-            self._unsent.append(self._outcome(self._places, self._seconds))
-            self._places, self._seconds = [], 0.0
+        if self._group_places:
+            self._unsent.append(self._outcome(self._group_places, self._group_seconds))
+            self._group_places = []
+            self._group_seconds = 0.0
 
     def _outcome(
         self, places: list[int], seconds: float, reply: bytes | None = None, steps: StepReport | None = None
@@ -184,7 +203,7 @@ class OutcomeReport:
 
     def _memory(self) -> int:
         if self.measures_memory:
-            self._peak = max(peak(), self._peak)  # the kernel's figure is approximate, and may fall slightly
+            self._peak = max(peak(), self._peak)  # The kernel's figure is approximate, and may fall slightly.
         return self._peak
 
 
@@ -202,5 +221,5 @@ def peak() -> int:
         # getrusage would also count the time before exec, when this process was a copy of its parent.
         with Path("/proc/self/status").open("rb") as status:
             return next(1024 * int(line.split()[1]) for line in status if line.startswith(b"VmHWM:"))
-    except (OSError, StopIteration):  # macOS has no /proc, and counts from exec, in bytes
+    except (OSError, StopIteration):  # macOS has no /proc, and counts from exec, in bytes.
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -62,7 +62,8 @@ class QueueRunner:
         """Starts the worker. Raises what its start raises, and PostroomError if an extension cannot work. ``clock``
         replaces that of the runtime. ``to_sync`` converts an async worker, which then runs as a synchronous one."""
         self.queue = assignment.queue
-        self.name = name = assignment.queue.name
+        name = assignment.queue.name
+        self.name = name
         self.options = assignment.options
         self.kind = assignment.kind
         self._starts_on_loop = self.kind.is_async
@@ -80,21 +81,26 @@ class QueueRunner:
             consume = self._worker.consume_batch if self.kind.is_batch else self._worker.consume
             self._set_up(self._worker.start)
         if to_sync is not None and self.kind.is_async:
-            consume, self.kind = to_sync(consume), HandlerKind.BATCH if self.kind.is_batch else HandlerKind.FUNCTION
-        self._extensions, self._wanted = current().extensions, assignment.extensions
+            consume = to_sync(consume)
+            self.kind = HandlerKind.BATCH if self.kind.is_batch else HandlerKind.FUNCTION
+        self._extensions = current().extensions
+        self._wanted = assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
-        self._inner = (_in_this_process_async if self.kind.is_async else _in_this_process)(consume)
+        if self.kind.is_async:
+            self._inner = _in_this_process_async(consume)
+        else:
+            self._inner = _in_this_process(consume)
         self.policy = self._extensions.policy(name, self._wanted)
         self._version = -1
         try:
             for extension in reversed(self._select(Extension.wrap)):
-                if extension not in self._extensions.select(Extension.wrap):  # it applies only to this worker
+                if extension not in self._extensions.select(Extension.wrap):  # It applies only to this queue.
                     self._inner = extension.wrap(name, self._inner)
             self.compose()
         except BaseException:
             self.stop()
             raise
-        self.maintenance = [partial(each.maintain, name) for each in self._select(Extension.maintain)]
+        self.maintenance = [partial(extension.maintain, name) for extension in self._select(Extension.maintain)]
         """The functions to call about once a second, on a thread that runs no worker."""
 
     def compose(self) -> None:
@@ -107,9 +113,12 @@ class QueueRunner:
         for extension in reversed(self._extensions.select(Extension.wrap)):
             handler = extension.wrap(self.name, handler)
         surrounding = self._select(Extension.around_delivery)
-        self.around_delivery = [partial(each.around_delivery, self.name) for each in surrounding]
+        self.around_delivery = [partial(extension.around_delivery, self.name) for extension in surrounding]
         self.has_database = current().database is not None
-        self.handler, self._admitting, self._version = handler, self._select(Extension.admit), version
+        self._admitting = self._select(Extension.admit)
+        self.handler = handler
+        # The version is set last, because another thread that sees it relies on all of the above.
+        self._version = version
 
     def run(self, item: Item, restart_time_limit: Callable[..., None]) -> bytes | None:
         """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the worker raise."""
@@ -118,7 +127,9 @@ class QueueRunner:
         attempt = Attempt(self.name, (item,), events, payload, self.clock, restart_time_limit, self.is_stopping)
         running.set(attempt)
         returned = self.handler(attempt)
-        return self.deliver_result(attempt, returned) if h.awaits_result(item.headers) else None
+        if h.awaits_result(item.headers):
+            return self.deliver_result(attempt, returned)
+        return None
 
     def call(self, attempt: Attempt) -> Any:
         """Makes ``attempt`` the running one of the current context, and returns what the handler returns for it."""
@@ -144,22 +155,26 @@ class QueueRunner:
         headers = attempt.messages[0].headers
         for extension in self._select(Extension.on_result, headers):
             await extension.on_result_async(attempt, returned)
-        return await asyncio.to_thread(encoded, returned) if h.REPLY_TO in headers else None
+        if h.REPLY_TO in headers:
+            return await asyncio.to_thread(encoded, returned)
+        return None
 
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
         """Returns the outcome of an event that has raised ``error``, with the retry options of its rule or
         attempt. Passes it to the extensions first."""
         attempt = running.get()
-        own = attempt if attempt is not None and attempt.messages[0] is item else None
+        if attempt is not None and attempt.messages[0] is not item:
+            attempt = None  # The running attempt is that of another event.
         rules = self._assignment.for_event(item.headers).retry_rules
-        failed = failure(self.name, item.place, error, seconds, rules, bool(own and own.checkpointed))
-        failed.steps = None if own is None else own.steps
-        if failed.steps is not None and failed.step and isinstance(error, StepFailed):
-            failed.steps.error_type = error.error
-        if own is not None and failed.kind is FailureKind.FAILED:
-            failed.max_attempts = failed.max_attempts or own.max_attempts
-        if own is not None:
-            self._close_output(own, item, failed)
+        checkpointed = attempt is not None and bool(attempt.checkpointed)
+        failed = failure(self.name, item.place, error, seconds, rules, checkpointed)
+        if attempt is not None:
+            failed.steps = attempt.steps
+            if failed.steps is not None and failed.step and isinstance(error, StepFailed):
+                failed.steps.error_type = error.error
+            if failed.kind is FailureKind.FAILED:
+                failed.max_attempts = failed.max_attempts or attempt.max_attempts
+            self._close_output(attempt, item, failed)
         try:
             for extension in self._select(Extension.on_failure, item.headers):
                 extension.on_failure(self.name, item, error, failed)
@@ -194,7 +209,8 @@ class QueueRunner:
     def open(self, item: Item) -> Any:
         """Checks that the event may run, and returns its decoded payload. Raises Expired, Unsupported, Undecodable,
         and whatever an extension's ``admit`` or the application's own decoding raises."""
-        headers, admitting = item.headers, self._admitting
+        headers = item.headers
+        admitting = self._admitting
         if not h.are_usual(headers):
             self._check(item)
             if not self._extensions.headers.isdisjoint(headers):
@@ -220,21 +236,20 @@ class QueueRunner:
     def _check(self, item: Item) -> None:
         headers = item.headers
         deadline = h.moment(headers, h.DEADLINE)
-        if (
-            deadline is not None
-            and (late := self.clock() - deadline) >= 0
-            and not any(each.has_begun(self.name, item) for each in self._select(Extension.has_begun))
-        ):
-            raise Expired(
-                f"nobody has waited for its reply for {late:.1f} s"
-                if h.REPLY_TO in headers
-                else f"it expired {late:.1f} s ago"
-            )
+        if deadline is not None:
+            seconds_late = self.clock() - deadline
+            if seconds_late >= 0 and not self._has_begun(item):
+                if h.REPLY_TO in headers:
+                    raise Expired(f"nobody has waited for its reply for {seconds_late:.1f} s")
+                raise Expired(f"it expired {seconds_late:.1f} s ago")
         if h.awaits_result(headers) and self.kind.is_batch:
             raise Unsupported(
                 f"queue {self.name!r} has a batch worker, which returns no results for requests or steps; "
                 "publish to it instead"
             )
+
+    def _has_begun(self, item: Item) -> bool:
+        return any(extension.has_begun(self.name, item) for extension in self._select(Extension.has_begun))
 
     def decode(self, item: Item) -> Any:
         """Returns the payload, upgraded if it has an older version. Raises Undecodable and NeedsNewerCode."""
@@ -248,11 +263,13 @@ class QueueRunner:
             raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 
     def _assignment_of_job(self, headers: Headers) -> Assignment:
-        if not (name := h.name_of(headers)):
+        name = h.name_of(headers)
+        if not name:
             raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
-        if (job := self._assignment.jobs.get(name)) is None:
+        assignment = self._assignment.jobs.get(name)
+        if assignment is None:
             raise Undecodable(why_newer(headers, None), FailureKind.NEWER)
-        return job
+        return assignment
 
     def stop(self) -> None:
         if self._worker is not None:
@@ -269,19 +286,25 @@ class QueueRunner:
         async def call_on_loop() -> Any:
             with around_start():
                 returned = method()
-                return await returned if inspect.isawaitable(returned) else returned
+                if inspect.isawaitable(returned):
+                    return await returned
+                return returned
 
-        return current_loop.get().call(call_on_loop, self.context) if self._starts_on_loop else self.context.run(call)
+        if self._starts_on_loop:
+            return current_loop.get().call(call_on_loop, self.context)
+        return self.context.run(call)
 
 
 def around_start() -> AbstractContextManager[object]:
     """Enters the extensions' ``around_start``, and returns a context manager that exits them. It surrounds the start
     and the stop of a worker class or a lifespan."""
-    return entered([each.around_start for each in current().extensions.select(Extension.around_start)])
+    extensions = current().extensions.select(Extension.around_start)
+    return entered([extension.around_start for extension in extensions])
 
 
 _forks = 0
-"""How many forks lie between this process and the one that imported this module. Quicker than asking for the pid."""
+"""How many forks lie between this process and the one that imported this module. Reading it is quicker than asking
+for the pid."""
 
 
 def _forked() -> None:
@@ -321,7 +344,7 @@ def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
         finally:
             if _forks != forks:
                 _end(sys.exception())
-        if isinstance(returned, _LAZY_TYPES):  # a task is awaitable too, but runs by itself
+        if isinstance(returned, _LAZY_TYPES):  # A task is awaitable too, but it runs by itself.
             _refuse_what_never_ran(returned)
         return returned
 

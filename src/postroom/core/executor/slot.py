@@ -29,7 +29,7 @@ class Slot:
         self._scoreboard = scoreboard
         self._slot = scoreboard.add_slot()
         self.started = 0.0
-        # Re-entrant, because the signal's handler may interrupt the thread that holds it.
+        # The lock is re-entrant, because the signal's handler may interrupt the thread that holds it.
         self._lock = threading.RLock()
         self._armed = False
         self._fired: BaseException | None = None
@@ -59,7 +59,9 @@ class Slot:
         """Marks the event at ``place`` as running on the calling thread, and starts its time limit. Raises Recalled
         if the consumer has asked for the event back."""
         self._thread = threading.get_ident()
-        self._fired, self._cancelled, self._error = None, None, TimeLimitReached
+        self._fired = None
+        self._cancelled = None
+        self._error = TimeLimitReached
         self.started = self._scoreboard.occupy(self._slot, place)
         if self._scoreboard.recalled[place]:
             raise Recalled
@@ -74,10 +76,12 @@ class Slot:
         """Starts the time limit again, with ``limit`` seconds instead of the usual ones. At the limit, ``error`` is
         raised in the worker unless it is None, and ``margin`` seconds later the executor is killed."""
         with self._lock:
+            # This is one statement, because the signal's handler must not see the new ``_fired`` and the old error.
             self._fired, self._error = None, error
             self._scoreboard.restart(self._slot, limit, margin)
             waker = None
             if self._cancelled is None:
+                # This is one statement too, so that an interruption never gets the waker that is about to end.
                 waker, self._waker = self._waker, None
         if waker is not None:
             waker.resume()
@@ -122,7 +126,8 @@ class Slot:
         For a synchronous worker on the main thread, only the signal's handler may call it. For other workers any
         thread may, and it does not block."""
         with self._lock:
-            if (due := self._due()) is None:
+            due = self._due()
+            if due is None:
                 return
             _, reason = due
             if reason == CANCELLED:
@@ -141,7 +146,8 @@ class Slot:
         if self._thread != threading.main_thread().ident:
             return
         with self._lock:
-            earlier, self._unheeded = self._unheeded, self._due()
+            earlier = self._unheeded
+            self._unheeded = self._due()
             if self._unheeded is not None:
                 self._wake()
             if earlier is not None and earlier == self._unheeded:
@@ -154,9 +160,10 @@ class Slot:
         if not self._armed or not place or isinstance(self._fired, EventCancelled | ShuttingDown):
             return None
         reason = self._scoreboard.interruption(self._slot, since)
-        if reason is None or (
-            reason not in (CANCELLED, SHUTDOWN) and (self._fired is not None or self._error is None)
-        ):
+        if reason is None:
+            return None
+        is_time_limit = reason not in (CANCELLED, SHUTDOWN)
+        if is_time_limit and (self._fired is not None or self._error is None):
             return None
         return since, reason
 
@@ -168,8 +175,9 @@ class Slot:
                 waker.on_raise()
             self.statements.cancel_and_wait()
             raise self._fired
-        # In this order, so that the worker gets our exception instead of the database's.
-        raise_in_thread(self._thread, type(self._fired) if waker is None else announcing(self._fired, waker.on_raise))
+        exception_class = type(self._fired) if waker is None else announcing(self._fired, waker.on_raise)
+        # The statements are cancelled last, so that the worker gets our exception instead of the database's.
+        raise_in_thread(self._thread, exception_class)
         self.statements.cancel()
 
     def _wake(self) -> Waker | None:

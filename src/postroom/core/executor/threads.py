@@ -21,13 +21,13 @@ limit it always takes the one that has run last."""
 
 
 class HandlerThread:
-    """A thread and its slot. ``queue`` and ``job`` are what it has begun last."""
+    """A thread and its slot. ``queue`` and ``work`` are what it has begun last."""
 
     def __init__(self, thread: OwnThread, scoreboard: Scoreboard) -> None:
         self.thread = thread
         self.slot = Slot(scoreboard)
         self.queue = ""
-        self.job: ItemOrBatch | None = None
+        self.work: ItemOrBatch | None = None
         thread.begin(self.slot.claim)
 
 
@@ -42,8 +42,10 @@ class ThreadPool:
         self._scoreboard = scoreboard
         self._limit = limit
         self._started = 0
-        self._idle: dict[HandlerThread, QueueThreads | None] = {}  # with their last queue, the longest idle first
-        self._pending: deque[QueueThreads] = deque()  # queues that wait for a thread
+        self._idle: dict[HandlerThread, QueueThreads | None] = {}
+        """The idle threads with their last queue, the longest idle first."""
+        self._pending: deque[QueueThreads] = deque()
+        """The queues that wait for a thread."""
         self.main = None if main is None else self.add(main)
         self._main_is_idle = True
         self._pending_for_main: deque[QueueThreads] = deque()
@@ -58,9 +60,16 @@ class ThreadPool:
         bound to it."""
         if self.main is not None and (on_main_thread or self._limit == 1):
             return self._acquire_main(queue)
-        thread = next((thread for thread, last in reversed(self._idle.items()) if last is queue), None)
-        if thread is None and self._idle and (self._limit is not None or self._started >= KEPT_THREADS):
-            thread = next(iter(self._idle) if self._limit is None else reversed(self._idle))
+        thread = None
+        for idle_thread, last_queue in reversed(self._idle.items()):
+            if last_queue is queue:
+                thread = idle_thread
+                break
+        if thread is None and self._idle:
+            if self._limit is not None:
+                thread = next(reversed(self._idle))
+            elif self._started >= KEPT_THREADS:
+                thread = next(iter(self._idle))
         if thread is not None:
             del self._idle[thread]
         elif self._started == self._limit:
@@ -89,8 +98,9 @@ class ThreadPool:
 
     def running(self) -> list[Running]:
         """Returns the events that the threads are consuming."""
-        jobs = [(each.queue, each.job) for each in self.threads if each.slot.place]
-        return [(queue, [item.id for item in items_of(job)]) for queue, job in jobs if job is not None]
+        # The threads go on meanwhile, so each one's ``work`` is read only once.
+        busy = [(thread.queue, thread.work) for thread in self.threads if thread.slot.place]
+        return [(queue, [item.id for item in items_of(work)]) for queue, work in busy if work is not None]
 
 
 class QueueThreads:
@@ -104,8 +114,9 @@ class QueueThreads:
         self._clean_up = clean_up
         self._report = report
         self._pool = pool
-        self._jobs: deque[ItemOrBatch] = deque()
-        self._active = 0  # the threads that consume, or have been requested
+        self._waiting: deque[ItemOrBatch] = deque()
+        self._active = 0
+        """The number of threads that consume, or have been requested."""
         self._own = None if own is None else pool.add(own)
         self._own_is_idle = own is not None
         self._ended = threading.Condition(pool.lock)
@@ -119,12 +130,19 @@ class QueueThreads:
         """Queues events to be consumed. For a batch worker they are one batch."""
         with self._pool.lock:
             self._report.slots = work.slots
-            self._jobs.extend([work.items] if self._report.runner.kind.is_batch else work.items)
-            for index in range(min(work.slots - self._active, len(self._jobs))):
+            if self._report.runner.kind.is_batch:
+                self._waiting.append(work.items)
+            else:
+                self._waiting.extend(work.items)
+            threads_needed = min(work.slots - self._active, len(self._waiting))
+            for index in range(threads_needed):
                 self._active += 1
-                on_main_thread = work.on_main_thread and index == 0
-                thread = self._own if self._own_is_idle else self._pool.acquire(self, on_main_thread)
-                self._own_is_idle = False
+                if self._own_is_idle:
+                    self._own_is_idle = False
+                    thread = self._own
+                else:
+                    on_main_thread = work.on_main_thread and index == 0
+                    thread = self._pool.acquire(self, on_main_thread)
                 if thread is not None:
                     self.begin(thread)
 
@@ -132,37 +150,40 @@ class QueueThreads:
         thread.thread.begin(partial(self._consume, thread))
 
     def _consume(self, thread: HandlerThread) -> None:
-        jobs, report, slot = self._jobs, self._report, thread.slot
+        waiting = self._waiting
+        report = self._report
+        slot = thread.slot
         thread.queue = report.runner.name
         while True:
             try:
-                job = jobs.popleft()
+                work = waiting.popleft()
             except IndexError:
                 if self._leave(thread, None):
                     return
                 continue
-            # This is checked after the job is taken, because ``put`` lowers the number before it adds jobs.
-            if self._active > self._report.slots and self._leave(thread, job):
+            # This is checked after the work is taken, because ``put`` lowers the slots before it adds events.
+            if self._active > report.slots and self._leave(thread, work):
                 return
-            thread.job = job
-            if isinstance(job, list):
-                consume_batch(report, job, slot)
+            thread.work = work
+            if isinstance(work, list):
+                consume_batch(report, work, slot)
             elif report.is_over_memory:
-                report.settle(job, Recalled(), None, 0.0, True)
+                report.settle(work, Recalled(), reply=None, started=0.0, idle=True)
             else:
-                consume_one(report, job, slot, not jobs)
+                consume_one(report, work, slot, idle=not waiting)
             self._clean_up()
 
-    def _leave(self, thread: HandlerThread, job: ItemOrBatch | None) -> bool:
-        """Releases the thread and puts ``job`` back, if the queue has more threads than slots or no job is left.
+    def _leave(self, thread: HandlerThread, work: ItemOrBatch | None) -> bool:
+        """Releases the thread and puts ``work`` back, if the queue has more threads than slots or no event is left.
         Returns whether it did."""
         with self._pool.lock:
-            if self._active <= self._report.slots and (job is not None or self._jobs):
+            has_slot = self._active <= self._report.slots
+            if has_slot and (work is not None or self._waiting):
                 return False
-            if job is not None:
-                self._jobs.appendleft(job)
+            if work is not None:
+                self._waiting.appendleft(work)
             self._active -= 1
-            thread.job = None
+            thread.work = None
             if thread is self._own:
                 self._own_is_idle = True
             else:
@@ -172,11 +193,12 @@ class QueueThreads:
 
     def recall(self) -> list[int]:
         """Removes the events that have not started. Returns their places."""
-        left: list[int] = []
-        with suppress(IndexError):
+        places: list[int] = []
+        with suppress(IndexError):  # The threads take events too, so only ``popleft`` can tell that none is left.
             while True:
-                left += [item.place for item in items_of(self._jobs.popleft())]
-        return left
+                work = self._waiting.popleft()
+                places += [item.place for item in items_of(work)]
+        return places
 
     def join(self) -> None:
         """Waits until no event runs or waits."""

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from functools import reduce
 from traceback import walk_stack
 from types import FrameType
 from typing import Any, Final
@@ -51,7 +50,9 @@ def start_waker(thread: int, native_id: int, since: float, statements: Statement
     ``thread`` and ``native_id`` identify the worker's thread. ``since`` is the monotonic time at which its previous
     event ended. Children from before that time are left alone, and so are those that start after the exception.
     """
-    return Waker(thread, native_id, since, statements) if process_tree.is_visible() else None
+    if not process_tree.is_visible():
+        return None
+    return Waker(thread, native_id, since, statements)
 
 
 class Waker:
@@ -67,12 +68,16 @@ class Waker:
         self._lock = threading.RLock()
         self._is_pending = True
         self._is_over = False
-        self._has_cut_call = False  # it has made a call return, and the exception has not arrived since
-        self._changed = time.monotonic()  # when the exception became pending, or was raised
-        self._trees: dict[int, set[Process]] = {}  # each child of the event with its descendants, by the child's id
-        self._spared: set[int] = set()  # the children that end only if the worker waits for them
+        self._has_cut_call = False
+        """Whether it has made a call return, and the exception has not arrived since."""
+        self._changed = time.monotonic()
+        """When the exception became pending, or was raised."""
+        self._trees: dict[int, set[Process]] = {}
+        """Each child of the event with its descendants, by the child's id."""
+        self._spared: set[int] = set()
+        """The children that end only if the worker waits for them."""
         self._ending: set[Process] = set()
-        with suppress(RuntimeError):  # no thread can start, so a blocked worker is killed at its hard limit
+        with suppress(RuntimeError):  # If no thread can start, a blocked worker is killed at its hard limit.
             threads.start(self._watch, "postroom-waker")
 
     @property
@@ -84,14 +89,17 @@ class Waker:
     def expect(self) -> None:
         """Notes that another exception is on its way to the worker."""
         if not self._is_pending:
-            self._changed, self._is_pending = time.monotonic(), True
+            # The time is set first, because the waker's thread reads both without waiting for this one.
+            self._changed = time.monotonic()
+            self._is_pending = True
 
     def on_raise(self) -> None:
         """Notes the event's children. The worker's thread calls it as the exception is raised, before any cleanup."""
         with self._lock:
             if self._is_pending and not self._is_over:
                 self._note_children(_waited_for(self._frames()))
-                self._changed, self._is_pending = time.monotonic(), False
+                self._changed = time.monotonic()
+                self._is_pending = False
                 self._has_cut_call = False
 
     def finish(self) -> None:
@@ -108,7 +116,10 @@ class Waker:
             self._end([pid for pid, tree in self._trees.items() if not _has_running(pid, tree)])
 
     def _end(self, children: Sequence[int]) -> None:
-        process_tree.terminate(self._ending.union(*(self._trees[pid] for pid in children)), CHILD_GRACE)
+        processes = set(self._ending)
+        for pid in children:
+            processes |= self._trees[pid]
+        process_tree.terminate(processes, CHILD_GRACE)
 
     def _watch(self) -> None:
         while not self._is_over:
@@ -122,19 +133,18 @@ class Waker:
     def _check(self) -> set[Process]:
         """Disconnects what keeps the exception from the worker. Returns the processes that must end for it."""
         with ExitStack() as after_unlocking, self._lock:
-            if self._is_over or (not self._is_pending and time.monotonic() < self._changed + CLEANUP_PATIENCE):
+            is_cleaning_up = not self._is_pending and time.monotonic() < self._changed + CLEANUP_PATIENCE
+            if self._is_over or is_cleaning_up:
                 return set()
-            wait, frames = wait_of(self._native_id), self._frames()
+            wait = wait_of(self._native_id)
+            frames = self._frames()
             waited_for = {*wait.processes, *_waited_for(frames)}
             if self._is_pending:
                 self._note_children(waited_for)
             pipes = _pipes(wait)
-            children = [
-                pid
-                for pid, tree in self._trees.items()
-                if pid in waited_for or (pipes and any(pipes & process.open_files() for process in tree))
-            ]
-            if self._is_pending and ((children and pipes) or self._may_disconnect(wait, frames)):
+            children = [pid for pid, tree in self._trees.items() if pid in waited_for or _has_open(tree, pipes)]
+            waits_for_pipe_of_child = bool(children and pipes)
+            if self._is_pending and (waits_for_pipe_of_child or self._may_disconnect(wait, frames)):
                 self._disconnect(wait, frames, after_unlocking)
             if self._is_pending and children:
                 self._has_cut_call = True
@@ -144,7 +154,9 @@ class Waker:
     def _frames(self) -> list[FrameType]:
         """Returns the worker's frames, innermost first."""
         innermost = sys._current_frames().get(self._thread)
-        return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)]
+        if innermost is None:
+            return []
+        return [frame for frame, _ in walk_stack(innermost)]
 
     def _note_children(self, waited_for: set[int]) -> None:
         shared = _of_multiprocessing()
@@ -155,9 +167,12 @@ class Waker:
             self._trees[child.pid] = known | process_tree.with_descendants([child, *known])
             if child.pid in waited_for:
                 self._spared.discard(child.pid)
-            elif not known and (child.started == self._since or child.pid in shared or not child.is_in_our_group()):
-                # Within one tick of the clock, the previous event may have started it. The others are meant to stay.
-                self._spared.add(child.pid)
+            elif not known:
+                # Within one tick of the clock, the previous event may have started it.
+                may_be_older = child.started == self._since
+                # A process of multiprocessing, or one in a group of its own, is meant to stay.
+                if may_be_older or child.pid in shared or not child.is_in_our_group():
+                    self._spared.add(child.pid)
 
     def _may_disconnect(self, wait: Wait, frames: list[FrameType]) -> bool:
         """Returns whether the worker waits for one connection of the application. A database first gets time to
@@ -225,7 +240,8 @@ def _is_connection(descriptor: int) -> bool:
 def _option(descriptor: int, option: int) -> int | None:
     """Returns an option of a socket, or None if the descriptor is no socket. It does not create a ``socket``, which
     would apply the default timeout to the worker's connection."""
-    value, size = ctypes.c_int(), ctypes.c_uint(ctypes.sizeof(ctypes.c_int))
+    value = ctypes.c_int()
+    size = ctypes.c_uint(ctypes.sizeof(ctypes.c_int))
     failed = ctypes.CDLL(None).getsockopt(
         descriptor, socket.SOL_SOCKET, option, ctypes.byref(value), ctypes.byref(size)
     )
@@ -235,7 +251,16 @@ def _option(descriptor: int, option: int) -> int | None:
 def _pipes(wait: Wait) -> set[str]:
     """Returns the descriptors' names if all are pipes, and none is a standard stream, which children inherit."""
     names = {_name(descriptor) for descriptor in wait.descriptors}
-    return names if all(name.startswith("pipe:") for name in names) and not names & _standard_streams() else set()
+    if not all(name.startswith("pipe:") for name in names):
+        return set()
+    if names & _standard_streams():
+        return set()
+    return names
+
+
+def _has_open(tree: set[Process], pipes: set[str]) -> bool:
+    """Returns whether one of the processes has one of the pipes open."""
+    return bool(pipes) and any(pipes & process.open_files() for process in tree)
 
 
 def _standard_streams() -> set[str]:
@@ -261,14 +286,20 @@ def _of_multiprocessing() -> set[int | None]:
     serve other events too."""
 
     def attribute(module: str, *names: str) -> Any:
-        return reduce(lambda owner, name: getattr(owner, name, None), names, imported(f"multiprocessing.{module}"))
+        value: Any = imported(f"multiprocessing.{module}")
+        for name in names:
+            value = getattr(value, name, None)
+        return value
 
-    processes = list(attribute("process", "_children") or ())
-    return {
-        *(getattr(getattr(process, "_popen", None), "pid", None) for process in processes),
+    pids: set[int | None] = {
         attribute("resource_tracker", "_resource_tracker", "_pid"),
         attribute("forkserver", "_forkserver", "_forkserver_pid"),
     }
+    processes = list(attribute("process", "_children") or ())
+    for process in processes:
+        popen = getattr(process, "_popen", None)
+        pids.add(getattr(popen, "pid", None))
+    return pids
 
 
 def _has_running(pid: int, tree: set[Process]) -> bool:

@@ -72,8 +72,11 @@ class Transaction(Struct):
 
 def described(queue: str, messages: Sequence[Message]) -> str:
     """Returns a phrase for a log line, with the first event's id, the number of further events, and the queue."""
-    more = f" (with {len(messages) - 1} more)" if len(messages) > 1 else ""
-    return f"the job {messages[0].id}{more} for queue {queue!r}" if messages else f"no job for queue {queue!r}"
+    if not messages:
+        return f"no job for queue {queue!r}"
+    if len(messages) == 1:
+        return f"the job {messages[0].id} for queue {queue!r}"
+    return f"the job {messages[0].id} (with {len(messages) - 1} more) for queue {queue!r}"
 
 
 def described_cancellation(queue: str, event_id: str) -> str:
@@ -97,7 +100,7 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
                 if queue in extensions.by_queue:
                     extensions.of_queue(queue).on_written(part, transaction, broker.results_table())
                 continue
-            broker = None  # what follows must not overtake this part
+            broker = None  # The next parts go to the outbox too, so that they cannot overtake this one.
         values: list[Any] = []
         for message in part:
             due = message.published + delay if delay else 0.0
@@ -113,13 +116,12 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
     outbox, which is relayed after the event's own row. Returns whether the outbox was used."""
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     transaction.written.append(described_cancellation(queue, event_id))
-    found = (
-        None if broker is None else broker.cancel(transaction.place, transaction.execute, queue, event_id, running)
-    )
-    if found:
-        transaction.wakes.append(partial(_report_deletion, queue, event_id, running))
-    if found is not None:
-        return False
+    if broker is not None:
+        found = broker.cancel(transaction.place, transaction.execute, queue, event_id, running)
+        if found:
+            transaction.wakes.append(partial(_report_deletion, queue, event_id, running))
+        if found is not None:  # None means that the cancellation belongs in the outbox.
+            return False
     meta = _encode(Meta(event_id, cancel=True, running=running))
     _insert_rows(transaction, queue, (queue, time.time(), meta, b""))
     return True
@@ -129,17 +131,19 @@ def _report_deletion(queue: str, event_id: str, running: bool) -> None:
     """Reports a cancellation after its transaction, without blocking an event loop."""
     import asyncio
 
-    from postroom.core.queues.deleted_events import report_if_deleted  # a publish does not need it
+    from postroom.core.queues.deleted_events import report_if_deleted  # A publish does not need it.
 
     report = partial(report_if_deleted, current_broker(), queue, event_id, running)
-    if (loop := asyncio._get_running_loop()) is None:
+    loop = asyncio._get_running_loop()
+    if loop is None:
         report()
     else:
         loop.run_in_executor(None, report)
 
 
 def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) -> None:
-    if (test_relay := current().test_relay) is not None:
+    test_relay = current().test_relay
+    if test_relay is not None:
         decoded = [row((0, *values[start : start + 4])) for start in range(0, len(values), 4)]
         if test_relay.take(transaction, decoded):
             return
@@ -150,25 +154,29 @@ def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) ->
 
 
 def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
-    start = size = 0
+    """Splits the messages into runs that each fit into one INSERT."""
+    start = 0
+    size = 0
     for end, message in enumerate(messages):
         size += len(message.body)
-        if end > start and (size > MAX_INSERT_BYTES or end - start == MAX_INSERT_ROWS):
+        is_full = size > MAX_INSERT_BYTES or end - start == MAX_INSERT_ROWS
+        if is_full and end > start:
             yield messages[start:end]
-            start, size = end, len(message.body)
+            start = end
+            size = len(message.body)
     if start < len(messages):
         yield messages[start:]
 
 
 def row(columns: Sequence[Any]) -> Row:
     """Decodes the columns id, queue, published, meta and body. Raises OutboxError if they are malformed."""
-    number, queue, published, meta, body = columns
+    number, queue, published, encoded_meta, body = columns
     try:
-        known = _decode(_bytes(meta))
-        message = Message(known.id, _bytes(body), known.headers, float(published))
+        meta = _decode(_bytes(encoded_meta))
+        message = Message(meta.id, _bytes(body), meta.headers, float(published))
     except (msgspec.DecodeError, TypeError, ValueError) as error:
         raise OutboxError(f"row {number} of {OUTBOX} is none of Postroom's, so its queue stands: {error}") from error
-    return Row(number, queue, message, known)
+    return Row(number, queue, message, meta)
 
 
 def _bytes(value: Any) -> bytes:

@@ -70,15 +70,15 @@ def message_of(route: Route[Any], content: Content, options: PublishOptions = NO
 
 def messages_of(route: Route[Any], contents: Iterable[Content], options: PublishOptions) -> list[Message]:
     """Does what ``message_of`` does for many events, each of which gets a new id."""
-    common = _with_parent(route, None, _headers_of(route, options))
-    listed = list(contents)
-    ids = new_ids(len(listed))
-    if job := _job_of(route, common):
+    common_headers = _with_parent(route, None, _headers_of(route, options))
+    contents = list(contents)
+    ids = new_ids(len(contents))
+    if job := _job_of(route, common_headers):
         ids = [id_for_job(job, event_id) for event_id in ids]
     now = time.time()
     messages = [
-        Message(event_id, content.body, content.headers | common, now)
-        for event_id, content in zip(ids, listed, strict=True)
+        Message(event_id, content.body, content.headers | common_headers, now)
+        for event_id, content in zip(ids, contents, strict=True)
     ]
     if route.has_keys:
         for message in messages:
@@ -106,13 +106,17 @@ def content_of_json(route: Route[Any], data: Any, original: Headers | None = Non
     """Returns the content for JSON that somebody has typed, which for a job or a flow has the arguments of a call.
     ``original`` are the headers of the event that it replaces. Raises WrongPayload."""
     calls = registry.find_calls(route)
-    return Content(route.encode(data)) if calls is None else calls.content_of_json(data, original)
+    if calls is None:
+        return Content(route.encode(data))
+    return calls.content_of_json(data, original)
 
 
 def content_of_stored(route: Route[Any], payload: Any, headers: Headers) -> Content:
     """Returns the content for the payload of a stored schedule, and its ``Content.headers``. Raises WrongPayload."""
     calls = registry.find_calls(route)
-    return Content(route.encode(payload), headers) if calls is None else calls.content_of_stored(payload, headers)
+    if calls is None:
+        return Content(route.encode(payload), headers)
+    return calls.content_of_stored(payload, headers)
 
 
 def tick_headers(assignment: Assignment) -> Headers:
@@ -129,17 +133,23 @@ def tick_headers(assignment: Assignment) -> Headers:
 
 def _job_of(route: Route[Any], headers: Headers) -> str:
     """Returns the job of a new event if jobs share the queue, or else an empty string."""
-    return route.job or (h.name_of(headers) if route.queue.is_shared else "")
+    if route.job:
+        return route.job
+    if route.queue.is_shared:
+        return h.name_of(headers)
+    return ""
 
 
 def _with_parent(route: Route[Any], event_id: str | None, headers: Headers) -> Headers:
     """Adds the running event, if any, to the headers as the new event's parent, and returns them. An event that is
     published again with its own id, as by a worker that retries it itself, keeps its parent."""
-    if (attempt := running.get()) is None:
+    attempt = running.get()
+    if attempt is None:
         return headers
-    parent = attempt.events[0].id if len(attempt.events) == 1 else ""
-    if (attempt.queue, parent) != (route.name, event_id):
-        headers[h.PARENT] = f"{attempt.queue} {parent}"
+    running_id = attempt.events[0].id if len(attempt.events) == 1 else ""
+    is_republished = attempt.queue == route.name and running_id == event_id
+    if not is_republished:
+        headers[h.PARENT] = f"{attempt.queue} {running_id}"
     elif h.PARENT in attempt.messages[0].headers:
         headers[h.PARENT] = attempt.messages[0].headers[h.PARENT]
     return headers
@@ -154,19 +164,20 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
     if queue.order is not None:
         headers[h.KEY] = queue.order.key(payload, has_secrets=has_secrets)
     if queue.throttle is not None:
-        headers[h.LIMIT_KEY] = (
-            "" if queue.counted_by is None else queue.counted_by.key(payload, has_secrets=has_secrets)
-        )
+        if queue.counted_by is None:
+            headers[h.LIMIT_KEY] = ""
+        else:
+            headers[h.LIMIT_KEY] = queue.counted_by.key(payload, has_secrets=has_secrets)
     if queue.fair_by is not None:
         headers[h.FAIR_KEY] = queue.fair_by.key(payload, has_secrets=has_secrets)
     if route.unique_by is None:
         return headers
     if route.unique_by is queue.counted_by:
         headers[h.UNIQUE_BY] = route.unique_label
-    else:  # with ``UNIQUE_BY``, release 0.4 would keep one event of each limit key
-        headers[h.UNIQUE_KEY] = labelled_key(
-            route.unique_label, route.unique_by.key(payload, has_secrets=has_secrets)
-        )
+    else:
+        # With ``UNIQUE_BY``, release 0.4 would keep one event of each limit key.
+        unique_key = route.unique_by.key(payload, has_secrets=has_secrets)
+        headers[h.UNIQUE_KEY] = labelled_key(route.unique_label, unique_key)
     return headers
 
 
@@ -203,7 +214,11 @@ def _publishers_headers(route: Route[Any], headers: Mapping[str, Header]) -> Hea
 
 def nearest_priority(route: Route[Any], priority: int) -> int:
     """Returns the priority that the route's events may have and that is nearest to this one."""
-    return next(level for level in (priority, int(priority > 0), 0) if _takes_priority(route, level))
+    if _takes_priority(route, priority):
+        return priority
+    if priority > 0 and _takes_priority(route, 1):
+        return 1
+    return 0
 
 
 def _takes_priority(route: Route[Any], priority: int) -> bool:
@@ -221,14 +236,18 @@ def _priority(route: Route[Any], urgent: bool, priority: int | None) -> Headers:
     elif urgent and priority != 1:
         raise PostroomError(f"queue {route.name!r}: urgent=True means priority=1; give only one of the two")
     if not _takes_priority(route, priority):
+        if route.queue.order is None:
+            raise PostroomError(
+                f"queue {route.name!r} has only the priorities 0 and 1: declare it with priorities=True"
+            )
         raise PostroomError(
-            f"queue {route.name!r} has only the priorities 0 and 1: declare it with priorities=True"
-            if route.queue.order is None
-            else f"queue {route.name!r} has order_by, and an urgent job would overtake earlier ones of its key: "
+            f"queue {route.name!r} has order_by, and an urgent job would overtake earlier ones of its key: "
             "leave out urgent=True and priority=, or use another queue"
         )
     headers: Headers = {h.URGENT: True} if priority > 0 else {}
-    return headers if priority in (0, 1) else headers | {h.PRIORITY: priority}
+    if priority not in (0, 1):
+        headers[h.PRIORITY] = priority
+    return headers
 
 
 def _name(route: Route[Any], name: str | None) -> str:
@@ -249,11 +268,12 @@ def _time_limits(
     route: Route[Any], soft: float | timedelta | None, hard: float | timedelta | None
 ) -> dict[str, float]:
     limits = {}
-    for name, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
-        if value is not None:
-            limits[header] = _seconds(name, value, route)
-            if not limits[header] or value is True:
-                raise PostroomError(f"{name} {value!r} for queue {route.name!r}: give more than 0 seconds")
+    for option, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
+        if value is None:
+            continue
+        limits[header] = _seconds(option, value, route)
+        if not limits[header] or value is True:
+            raise PostroomError(f"{option} {value!r} for queue {route.name!r}: give more than 0 seconds")
     if len(limits) == 2 and limits[h.HARD_TIMEOUT] < limits[h.TIMEOUT]:
         raise PostroomError(
             f"hard_timeout {hard!r} for queue {route.name!r} is shorter than timeout {soft!r}: give at least as much"
@@ -286,8 +306,12 @@ def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime |
 
 
 def _seconds(name: str, value: float | timedelta, route: Route[Any]) -> float:
-    seconds = value if isinstance(value, int | float) else getattr(value, "total_seconds", lambda: -1)()
-    if not 0 <= seconds <= MAX_DELAY:
+    seconds: float | None = None
+    if isinstance(value, int | float):
+        seconds = value
+    elif hasattr(value, "total_seconds"):
+        seconds = value.total_seconds()
+    if seconds is None or not 0 <= seconds <= MAX_DELAY:
         raise PostroomError(
             f"{name} {value!r} for queue {route.name!r}: give seconds or a timedelta, from 0 to a year"
         )

@@ -254,10 +254,11 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
     async connection, or without a connection on a running event loop. A listener of an async session is exempt,
     because it can wait without blocking the loop."""
     if connection is None:
-        if (database := current().database) is None or not database.can_wait():
+        database = current().database
+        if database is None or not database.can_wait():
             refuse_on_a_loop(name, twin)
         return
-    from postroom.core.outbox.connection import is_async  # only programs with an outbox need this
+    from postroom.core.outbox.connection import is_async  # Only programs with an outbox need this.
 
     if is_async(connection):
         raise PostroomError(
@@ -319,7 +320,8 @@ async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = Tru
         return await ajoin(connection, act)
     import asyncio
 
-    call, database = partial(act, None), current().database
+    call = partial(act, None)
+    database = current().database
     if outbox and database is not None:
         return await database.call_in_transaction(call)
     return await asyncio.to_thread(call)
@@ -347,17 +349,15 @@ def send_messages(
     if connection is not None:
         if using is not None or not outbox:
             raise PostroomError("connection= writes to the outbox of that connection: leave out using= and outbox=")
-        from postroom.core.outbox.connection import write  # only programs with an outbox need this
+        from postroom.core.outbox.connection import write  # Only programs with an outbox need this.
 
         surrounded(queue, messages, partial(write, connection, queue, messages, delay))
     elif outbox and (database := current().configuration.database) is not None:
         database.publish(queue, messages, delay, using)
+    elif using is not None and outbox:
+        raise PostroomError("using= names a database of Django's; elsewhere hand over the connection: connection=…")
     elif using is not None:
-        raise PostroomError(
-            "using= names a database of Django's; elsewhere hand over the connection: connection=…"
-            if outbox
-            else "outbox=False enqueues at once, whatever transaction is open: leave out using="
-        )
+        raise PostroomError("outbox=False enqueues at once, whatever transaction is open: leave out using=")
     elif (database := current().database) is not None:
         database.call_blocking(partial(publish_now, queue, messages, delay))
     else:
@@ -381,11 +381,12 @@ def deliver(
     """
     if is_stream(queue):
         now = time.time()
-        messages = [Message(each.id, each.body, each.headers, now) for each in messages]
+        messages = [Message(entry.id, entry.body, entry.headers, now) for entry in messages]
     runtime = current()
-    target, whole = runtime.broker_for(messages)
-    seconds = whole if len(messages) > PUBLISH_WINDOW else max(whole - waited, whole / 10)
-    target.publish(queue, messages, delay, seconds)
+    broker, timeout = runtime.broker_for(messages)
+    if len(messages) <= PUBLISH_WINDOW:
+        timeout = max(timeout - waited, timeout / 10)
+    broker.publish(queue, messages, delay, timeout)
     if queue in runtime.extensions.by_queue:
         runtime.extensions.of_queue(queue).on_published(messages, is_forwarded)
 
@@ -398,7 +399,7 @@ def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], No
         publish()
         return
     messages = list(messages)
-    with entered([partial(each.around_publish, queue, messages) for each in extensions]):
+    with entered([partial(extension.around_publish, queue, messages) for extension in extensions]):
         for message in messages:
             check_headers(queue, message.headers)
         publish()

@@ -26,7 +26,7 @@ from .arguments import Arguments, SingleArgument, are_plain, fields_in
 from .call_details import details_header, details_in
 
 if TYPE_CHECKING:
-    from .function import DeclaredFunction  # --help does without
+    from .function import DeclaredFunction  # Importing it would slow down --help.
 
 _ONLY_CALL: Final[Headers] = {h.CALL: True}
 _TICK_FIELDS: Final = ["due"]
@@ -69,8 +69,10 @@ class JobDefinition(Struct, frozen=True, eq=False):
 
     def content(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Content:
         """Returns the content for the arguments of a call."""
-        has_positions = args and not self.is_flow and self.declared.needs_positions
-        return self.content_of_payload(self.arguments.payload(args, kwargs), len(args) if has_positions else 0)
+        positional = 0
+        if args and not self.is_flow and self.declared.needs_positions:
+            positional = len(args)
+        return self.content_of_payload(self.arguments.payload(args, kwargs), positional)
 
     def content_of_item(self, item: Any) -> Content:
         """Returns the content for a tuple or a dict of arguments. For a flow with one parameter, the item is the
@@ -81,7 +83,8 @@ class JobDefinition(Struct, frozen=True, eq=False):
         try:
             return self.content_of_payload(item)
         except WrongPayload:
-            if (call := arguments.call_in(item)) is None:
+            call = arguments.call_in(item)
+            if call is None:
                 raise
         return self.content(*call)
 
@@ -93,7 +96,9 @@ class JobDefinition(Struct, frozen=True, eq=False):
             return Content(self.route.encode(data))
         if self._is_tick(data):
             return self.tick_content()
-        positional = details_in(original).positional if original and h.CALL_DETAILS in original else 0
+        positional = 0
+        if original and h.CALL_DETAILS in original:
+            positional = details_in(original).positional
         return self.content_of_payload(arguments.payload((), data), positional)
 
     def content_of_stored(self, payload: Any, headers: Headers) -> Content:
@@ -125,8 +130,10 @@ class JobDefinition(Struct, frozen=True, eq=False):
         """Returns an event's payload. The code that has enqueued it may have had other parameters. Raises BadBody and
         NeedsNewerCode."""
         route = self.route
-        if self.is_periodic and h.CALL not in event.headers and self._is_tick(fields_in(event.body) or {}):
-            return route.codec.decode(b"{}" if self.arguments.by_name else event.body)
+        may_be_tick = self.is_periodic and h.CALL not in event.headers
+        if may_be_tick and self._is_tick(fields_in(event.body) or {}):
+            body = b"{}" if self.arguments.by_name else event.body
+            return route.codec.decode(body)
         if route.is_outdated(event):
             payload = route.decode(event)
         else:
@@ -145,4 +152,6 @@ def definition_of(function: object) -> JobDefinition | None:
     definition = getattr(function, DEFINITION, None)
     if not isinstance(definition, JobDefinition):
         return None
-    return definition if function is definition.function or function is definition.declared.outermost() else None
+    if function is definition.function or function is definition.declared.outermost():
+        return definition
+    return None
