@@ -11,14 +11,14 @@ To attach to the core
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a
-    synchronous worker await something.
+    synchronous handler await something.
 To declare a queue
     ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and ``register`` stores it. A job's function has
     the attribute ``DEFINITION``. A function that declares on the application's behalf is marked with ``declares``,
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
-    ``assignments`` return workers. ``job_modules`` and ``is_own_package`` say which modules belong to the
+    ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the
     application.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.

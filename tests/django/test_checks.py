@@ -92,7 +92,7 @@ def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> N
         f"and at {at}/orders/queues.py:3; import the one Queue, or give the other queue or job another name"
     ) in told
     assert (
-        f"{at}/returns/workers.py:7: (postroom.E001) queue 'orders' has a worker already, returns.workers.first at "
+        f"{at}/returns/workers.py:7: (postroom.E001) queue 'orders' has a handler already, returns.workers.first at "
         f"{at}/returns/workers.py:4; returns.workers.second at {at}/returns/workers.py:7 cannot be another"
     ) in told
     assert "torn.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named" in told

@@ -357,7 +357,7 @@ def test_missing_tables_are_created(app: Ledger) -> None:
 
 @only_async
 def test_the_session_is_only_where_it_can_be_used(app: Ledger) -> None:
-    with pytest.raises(LookupError, match="is for a worker with once=True"):
+    with pytest.raises(LookupError, match="is for a job with once=True"):
         current_async_session()
     with pytest.raises(LookupError, match=r"call current_async_session\(\)"):
         once(app, current_session)

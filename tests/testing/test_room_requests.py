@@ -78,7 +78,7 @@ def test_a_retry_is_run_at_once_up_to_the_deadline(postroom: Room) -> None:
         return len(seen)
 
     assert queue_json_request(later, 5.0) == 2
-    with pytest.raises(RequestFailed, match="raised Retry: the worker asked for a retry in 3600 s"):
+    with pytest.raises(RequestFailed, match="raised Retry: the job asked for a retry in 3600 s"):
         queue_json_request(later, 3600.0)
     assert seen == [5.0, 5.0, 3600.0]
 

@@ -45,8 +45,8 @@ def text(error: BaseException) -> str:
         return f"(its text cannot be read: {type(broken).__name__})"
 
 
-def of_worker(error: BaseException) -> str:
-    """Returns the traceback of a worker's exception, without Postroom's frames around the worker."""
+def of_handler(error: BaseException) -> str:
+    """Returns the traceback of a handler's exception, without Postroom's frames around the handler."""
     return _traceback(error, -50, lambda file: file.startswith(_AROUND_HANDLERS))
 
 

@@ -72,7 +72,7 @@ def span(seconds: float | None) -> str:
 
 
 def progress(its: Progress | None) -> str:
-    """Formats a worker's progress, as in ``3 of 10: page 3``. Returns ``UNKNOWN`` if there is none."""
+    """Formats a handler's progress, as in ``3 of 10: page 3``. Returns ``UNKNOWN`` if there is none."""
     if its is None:
         return UNKNOWN
     numbers = " of ".join(

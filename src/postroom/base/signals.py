@@ -1,4 +1,4 @@
-"""The exceptions by which a worker decides what happens to its event, and those that interrupt a worker."""
+"""The exceptions by which a handler decides what happens to its event, and those that interrupt a handler."""
 
 from datetime import timedelta
 
@@ -6,7 +6,7 @@ from .system.durations import in_seconds
 
 
 class Signal(Exception):
-    """The base class of the exceptions that a worker raises on purpose. ``reason`` is a text for people."""
+    """The base class of the exceptions that a handler raises on purpose. ``reason`` is a text for people."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -36,7 +36,7 @@ class Retry(Signal):
             raise ValueError(f"Retry(after={after!r}): give seconds or a timedelta, from 0 to a year")
         if max_attempts is not None and max_attempts < 1:
             raise ValueError(f"Retry(max_attempts={max_attempts!r}): it must be at least 1")
-        super().__init__(reason or f"the worker asked for a retry in {seconds:g} s")
+        super().__init__(reason or f"the job asked for a retry in {seconds:g} s")
         self.after = seconds
         self.max_attempts = max_attempts
         self.hold = hold
@@ -58,16 +58,16 @@ class Drop(Signal):
     """
 
     def __init__(self, reason: str = "") -> None:
-        super().__init__(reason or "the worker dropped it")
+        super().__init__(reason or "the job raised Drop")
 
 
 class Republished(Drop):
-    """Ends an attempt whose worker has published the retry itself. The attempt counts as failed if the signal is
+    """Ends an attempt whose handler has published the retry itself. The attempt counts as failed if the signal is
     raised from an error, and otherwise like a ``Retry``."""
 
 
 class TooLate(Drop):
-    """Discards an event whose worker has found that it has expired. It counts like any other expired event."""
+    """Discards an event whose handler has found that it has expired. It counts like any other expired event."""
 
 
 class NeedsNewerCode(Signal):
@@ -80,21 +80,22 @@ class NeedsNewerCode(Signal):
 
 
 class TimeLimitReached(BaseException):
-    """Raised inside a worker that exceeds its ``timeout``, and counted as a failed attempt.
+    """Raised inside a handler that exceeds its ``timeout``, and counted as a failed attempt.
 
     It is a ``BaseException``, so that ``except Exception`` does not swallow it. Catch it only to clean up, and
-    re-raise it. An async worker gets ``asyncio.CancelledError`` instead.
+    re-raise it. An async handler gets ``asyncio.CancelledError`` instead.
     """
 
 
 class EventCancelled(BaseException):
-    """Raised inside a worker whose event is cancelled with ``running=True``, in the same way as ``TimeLimitReached``,
-    and by the ``Run`` of a cancelled flow. It is a ``BaseException``. The event is not retried."""
+    """Raised inside a handler whose event is cancelled with ``running=True``, in the same way as
+    ``TimeLimitReached``, and by the ``Run`` of a cancelled flow. It is a ``BaseException``. The event is not
+    retried."""
 
 
 class ShuttingDown(BaseException):
-    """Raised inside a worker that is still running when the grace period of a shutdown ends, so that its ``finally``
-    blocks run. The event goes back to its queue, and no attempt is counted. An async worker gets
+    """Raised inside a handler that is still running when the grace period of a shutdown ends, so that its ``finally``
+    blocks run. The event goes back to its queue, and no attempt is counted. An async handler gets
     ``asyncio.CancelledError`` instead."""
 
 

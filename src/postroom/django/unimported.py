@@ -13,7 +13,7 @@ from django.conf import settings
 from django.urls import get_resolver
 
 from postroom.base.system.libraries import is_library
-from postroom.base.system.module_source import ANY_MODULE, WORKERS, Module, Sources
+from postroom.base.system.module_source import ANY_MODULE, HANDLERS, Module, Sources
 from postroom.extend import assignments, current
 
 
@@ -66,7 +66,7 @@ def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
     own = filter(None, (_own(sources, app.name) for app in apps.get_app_configs()))
     for module in (module for package in own for module in package.descendants()):
         if module.name not in sys.modules and "postroom" in module.text:
-            for name, line in module.declarations(WORKERS):
+            for name, line in module.declarations(HANDLERS):
                 if name:
                     yield Declared(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
 

@@ -23,7 +23,7 @@ def connection_pools(binding: Binding) -> list[ConnectionPool]:
             engine = binding.async_engine if is_async else binding.engine
             if engine is not None and isinstance(engine.pool, QueuePool) and (size := engine.pool.size()) > 0:
                 shortage = (
-                    f"the pool of SQLAlchemy's {'async ' if is_async else ''}engine has pool_size={size}, so events"
+                    f"the pool of SQLAlchemy's {'async ' if is_async else ''}engine has pool_size={size}, so jobs"
                     " may fail while they wait for a connection, unless its max_overflow covers the rest. Raise"
                     " pool_size"
                 )

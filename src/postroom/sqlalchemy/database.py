@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     """Makes this the application's database. From then on a publish without ``connection=`` joins the session that
-    its request, task or worker has open, and ``configure(broker="database")`` means this database.
+    its request, task or handler has open, and ``configure(broker="database")`` means this database.
 
     It connects to nothing, and a later call replaces the earlier one.
 
@@ -289,7 +289,7 @@ class _Greenlets:
 
 def _joined_only_for_writes(queue: str, uses: list[Use]) -> list[Use]:
     """Returns those of ``uses`` that a publish joins only if they have written, because the event would wait for
-    long. These are the sessions that a background task has not used, and for a live event those of a worker or a
+    long. These are the sessions that a background task has not used, and for a live event those of a handler or a
     WebSocket, unless one of them is managed or has an explicit transaction."""
     scope = sessions.scope.get()
     if scope is None:

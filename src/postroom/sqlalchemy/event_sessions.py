@@ -31,7 +31,7 @@ running: Final[ContextVar["EventSessions | None"]] = ContextVar("postroom_event_
 
 
 class EventSessions:
-    """The sessions of one run of a worker, on all threads and tasks that have its context."""
+    """The sessions of one run of a handler, on all threads and tasks that have its context."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -96,7 +96,7 @@ def _or_warn(end: Callable[[], None]) -> None:
         end()
     except SQLAlchemyError as error:
         # The transaction is gone in any case, and the event must not run again because of this.
-        log.warning("a session that a worker has left open could not be ended: %s", error)
+        log.warning("a session that a job has left open could not be ended: %s", error)
 
 
 def note_transaction(transaction: SessionTransaction) -> None:
@@ -149,5 +149,5 @@ class _Registry:
 
     def _event(self) -> EventSessions | None:
         event = running.get()
-        # A test's own session may be the only one that sees the test's data, so its workers use that one.
+        # A test's own session may be the only one that sees the test's data, so its handlers use that one.
         return None if event is not None and current().test_relay is not None and self._original.has() else event

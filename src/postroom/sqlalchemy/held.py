@@ -15,8 +15,8 @@ On PostgreSQL a failed statement ends the transaction. If a request catches the 
 its events are published if the transaction had only run ``select()``, and discarded if it had written. After a
 ``text()`` statement that cannot be known, so the request fails.
 
-A session that stays open in a worker or a WebSocket holds its events until it commits or the scope ends.
-``send_event`` does not wait for a session that has not written, unless that was begun explicitly or the worker is
+A session that stays open in a handler or a WebSocket holds its events until it commits or the scope ends.
+``send_event`` does not wait for a session that has not written, unless that was begun explicitly or the handler is
 ``once=True``.
 """
 
@@ -276,7 +276,7 @@ def _can_store_early(session: Session, holding: _Holding) -> bool:
 
 def scope_ended(use: Use) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, when a session outlives its request,
-    worker or step. The other events stay held, and so do all those of a managed session."""
+    handler or step. The other events stay held, and so do all those of a managed session."""
     holding = _held.get(use)
     if use.managed or holding is None:
         return None
@@ -306,7 +306,7 @@ def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -
 
 
 def collect_in(managed: Use) -> None:
-    """Moves the events that depend on no write from the sessions that a ``once`` worker has left open to its
+    """Moves the events that depend on no write from the sessions that a ``once`` handler has left open to its
     ``managed`` session."""
     seen: set[Use] = set()
     while True:

@@ -1,4 +1,4 @@
-"""The inbox in the bound database, and the session of a worker that runs once."""
+"""The inbox in the bound database, and the session of a handler that runs once."""
 
 import random
 from collections.abc import Callable
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 def current_session() -> Session:
-    """Returns the session of the running ``once=True`` worker, or of the function that ``run.once`` has called. Its
+    """Returns the session of the running ``once=True`` handler, or of the function that ``run.once`` has called. Its
     transaction also records the event, and is committed when the function returns. ``commit()`` and ``rollback()``
     may be called earlier, and act on a savepoint.
 
@@ -46,7 +46,7 @@ def current_session() -> Session:
 
 
 def current_async_session() -> "AsyncSession":
-    """Does what ``current_session`` does, for an async worker or step."""
+    """Does what ``current_session`` does, for an async handler or step."""
     session: AsyncSession | Session = _session("current_async_session")
     if isinstance(session, Session):
         raise LookupError("the function that runs once is not async: call current_session()")
@@ -57,7 +57,7 @@ def _session(call: str) -> Any:
     shared = current_transaction()
     if shared is None:
         raise LookupError(
-            f"{call}() is for a worker with once=True, or a function of run.once: elsewhere, open a session from "
+            f"{call}() is for a job with once=True, or a function of run.once: elsewhere, open a session from "
             "your own factory"
         )
     return shared.session
@@ -146,7 +146,7 @@ class SQLAlchemyInbox(SQLInbox):
             raise self._rolled_back(shared.failure)
 
     def _rolled_back(self, why: str = "") -> Exception:
-        why = why or "its worker caught a database error. Call session.rollback() after that, or raise"
+        why = why or "the job caught a database error. Call session.rollback() after that, or raise"
         return PostroomError(f"the transaction of queue {self._named!r}, which writes once, is rolled back: {why}")
 
 

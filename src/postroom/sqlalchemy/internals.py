@@ -101,7 +101,7 @@ def wait_in_greenlet(awaitable: Awaitable[T]) -> T:
 
 def new_greenlet(act: Callable[[], Any]) -> Any:
     """Returns a greenlet in which async connections pass each awaitable to the parent. The test fixture needs this to
-    run a blocking worker on its thread and only the statements on the loop, whereas ``run_sync`` runs both there."""
+    run a blocking handler on its thread and only the statements on the loop, whereas ``run_sync`` runs both there."""
     from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
     if (older := imported("sqlalchemy.util._concurrency_py3k")) is not None:
@@ -109,7 +109,7 @@ def new_greenlet(act: Callable[[], Any]) -> Any:
     return type("Caller", (greenlet,), {"__sqlalchemy_greenlet_provider__": True})(act)
 
 
-# The transaction of ``once=True``, which every ``engine.connect()`` of a worker joins. The public
+# The transaction of ``once=True``, which every ``engine.connect()`` of a handler joins. The public
 # ``join_transaction_mode`` covers only the sessions that Postroom creates itself.
 
 

@@ -23,7 +23,7 @@ def follow_requests(flask: Any) -> None:
 
 
 class _Request(Scope):
-    """The scope of a request, as opposed to that of a chunk or of a worker around a test client."""
+    """The scope of a request, as opposed to that of a chunk or of a handler around a test client."""
 
 
 def _started(app: Any, **_: Any) -> None:

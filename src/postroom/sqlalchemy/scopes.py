@@ -1,4 +1,4 @@
-"""Gives each request, and each run of a worker or a step, a ``Scope``, in which no event waits longer than it must.
+"""Gives each request, and each run of a handler or a step, a ``Scope``, in which no event waits longer than it must.
 
 ``on_starlette.py`` and ``on_flask.py`` open the scopes of requests."""
 
@@ -35,7 +35,7 @@ def around_handler(handler: Handler) -> Handler:
 
 @contextmanager
 def blocking_event() -> Iterator[None]:
-    """Gives a blocking worker, or a function of ``on_buried``, a scope and sessions of its own. Afterwards it closes
+    """Gives a blocking handler, or a function of ``on_buried``, a scope and sessions of its own. Afterwards it closes
     the scoped sessions, and after a failure rolls back the transactions that the block has begun."""
     event = EventSessions(Scope(is_long=True))
     try:

@@ -8,7 +8,7 @@ such sessions are also listed in the ``Scope`` of their request.
 ``asyncio.gather(a.aenqueue(), b.aenqueue())`` and ``wait_for`` join the caller's session, but a task with a coroutine
 of the application's does not until it has used that session. A background task of Starlette joins the request's
 session only if that has uncommitted writes, or once the task has used it. A scoped session is joined before its first
-use only in a request or a worker. A publish that cannot join an open transaction takes effect at once, and logs a
+use only in a request or a handler. A publish that cannot join an open transaction takes effect at once, and logs a
 warning.
 """
 
@@ -90,7 +90,7 @@ class _Entry(Struct, frozen=True):
 
 
 class Scope:
-    """A request, or the run of a worker or a step. ``is_long``: it is not a request, and may run for hours.
+    """A request, or the run of a handler or a step. ``is_long``: it is not a request, and may run for hours.
 
     ``holding`` has the sessions that events of this scope have joined. A request keeps them from being garbage
     collected, so that it learns what becomes of their events before it answers."""
@@ -116,7 +116,7 @@ class Scope:
             task = user.task()
             waiting = (here.task,) if is_streaming else (here.task, self.task)
             return task is None or task.done() or user.task in waiting
-        if user.thread == here.thread or self.is_long:  # a worker knows its busy threads
+        if user.thread == here.thread or self.is_long:  # a handler knows its busy threads
             return True
         if is_streaming:
             return user.sender == here.task
@@ -156,7 +156,7 @@ _unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 
 
 def candidates(binding: Binding) -> list[Use]:
-    """Returns the open sessions of this request, task or worker, beginning with the one that a publish joins. That
+    """Returns the open sessions of this request, task or handler, beginning with the one that a publish joins. That
     is the newest, unless it has committed and is idle, or is that of ``once``, which surrounds all others. Raises
     SettingsError if a session may be out of reach."""
     task, its_scope, chosen = _task(), scope.get(), _chosen.get()

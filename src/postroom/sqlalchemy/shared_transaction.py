@@ -1,4 +1,4 @@
-"""The transaction of ``once=True`` and ``Run.once``, in which all of a worker's sessions and connections take part.
+"""The transaction of ``once=True`` and ``Run.once``, in which all of a handler's sessions and connections take part.
 
 Applications commit and roll back in their helpers, and open sessions of their own. So while such a transaction is
 open, ``Engine.connect`` returns a guest in that context: a ``Connection`` that takes nothing from the pool, and runs
@@ -6,12 +6,12 @@ its statements in the transaction. A guest's first statement sets a savepoint, w
 its rollback returns. If a rollback would also undo what another guest has written, the whole transaction fails
 instead.
 
-Which guest has written is asked only when guests take turns or one is left open, so a worker with one session pays
+Which guest has written is asked only when guests take turns or one is left open, so a handler with one session pays
 nothing for it.
 
-The attempt also fails if a session is left open with uncommitted writes, if the worker changes the isolation level,
+The attempt also fails if a session is left open with uncommitted writes, if the handler changes the isolation level,
 or if it writes with a session that was in use before it began, or with the blocking engine in async code. A thread
-joins only if it has the worker's context, as with ``asyncio.to_thread``. A session's ``after_commit`` listeners run
+joins only if it has the handler's context, as with ``asyncio.to_thread``. A session's ``after_commit`` listeners run
 before anything is stored.
 """
 
@@ -38,7 +38,7 @@ _current: ContextVar["SharedTransaction | None"] = ContextVar("postroom_shared_t
 
 
 def current_transaction() -> "SharedTransaction | None":
-    """Returns the shared transaction of this context, or None if there is none or it has ended. A task that a worker
+    """Returns the shared transaction of this context, or None if there is none or it has ended. A task that a handler
     has started may outlive the transaction."""
     transaction = _current.get()
     return transaction if transaction is not None and transaction.is_open else None
@@ -51,11 +51,11 @@ class SharedTransaction:
         self.connection = connection
         self.is_open = False
         self.is_ending = False
-        """Whether the worker has returned. The commit that follows releases all savepoints."""
+        """Whether the handler has returned. The commit that follows releases all savepoints."""
         self.failure = ""
         """Why the transaction can no longer be committed."""
         self.session: Any = None
-        """The worker's ``Session`` or ``AsyncSession``."""
+        """The handler's ``Session`` or ``AsyncSession``."""
         self.after_commit: list[Callable[[], None]] = []
         self._binding = binding
         self._queue = queue
@@ -100,7 +100,7 @@ class SharedTransaction:
             self.failure = "its connection was lost or closed"
         elif not self.failure and any(map(self.has_written, self._open)):
             self.failure = (
-                "a session of its worker has written, and was neither committed nor closed. Commit it, or use the "
+                "a session of the job has written, and was neither committed nor closed. Commit it, or use the "
                 "current session"
             )
         return not self.failure
@@ -196,7 +196,7 @@ class SharedTransaction:
         if not self._withdraw(guest):
             if guest.is_writer:
                 self.failure = (
-                    "one of its worker's sessions was rolled back or closed with uncommitted writes, and another "
+                    "one of the job's sessions was rolled back or closed with uncommitted writes, and another "
                     "session has written since. Commit each session before the next one writes, or use only the "
                     "current session"
                 )

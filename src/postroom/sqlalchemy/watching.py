@@ -37,7 +37,7 @@ def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnec
     it, if a statement was cancelled on it. An event's psycopg connection gets a new watch, which covers
     ``Engine.raw_connection``, the usual way to COPY."""
     if entry.record_info and (earlier := entry.record_info.pop(_WATCH, None)) is not None and earlier.end():
-        raise DisconnectionError("a statement of an interrupted event was cancelled on this connection")
+        raise DisconnectionError("a statement of an interrupted job was cancelled on this connection")
     if StatementScope.current() is not None:
         packages = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
         if packages & _LIBPQ_DRIVERS:

@@ -175,7 +175,7 @@ def test_queues_that_cannot_have_one() -> None:
 
     with pytest.raises(DeclarationError, match="carries int, and a schedule publishes Tick"):
         assign_queue(Queue("numbers", int), every="5m")(work)
-    with pytest.raises(DeclarationError, match="the events of a schedule have no key"):
+    with pytest.raises(DeclarationError, match="the jobs of a schedule have no key"):
         assign_queue(Queue("ordered", Tick, order_by=str), every="5m")(lambda tick: None)
     with pytest.raises(DeclarationError, match='missed=\'some\': give "latest", "all" or "none"'):
         declared("5m", "some")

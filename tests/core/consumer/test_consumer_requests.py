@@ -90,10 +90,12 @@ def test_an_error_is_the_reply_by_name_and_nothing_is_tried_again(stage: Stage) 
         with pytest.raises(RequestFailed) as raised:
             ask(do)
         assert (raised.value.error, raised.value.text) == (error, text)
-        assert str(raised.value) == f"the worker of queue 'asks' raised {error}: {text}"
+        assert str(raised.value) == f"the handler of queue 'asks' raised {error}: {text}"
     with pytest.raises(RequestFailed, match=r"raised tests\.apps\.answers\.NoSuchUser$"):
         ask("fail", "asks_async")
-    with pytest.raises(RequestFailed, match="'asks_batch' has a batch worker, which returns no results for requests"):
+    with pytest.raises(
+        RequestFailed, match="'asks_batch' has a batch handler, which returns no results for requests"
+    ):
         ask("ok", "asks_batch")
     stage.until(lambda: stage.empty("asks") and stage.empty("asks_async") and stage.empty("asks_batch"))
     assert len(stage.ns("begin")) == 5

@@ -158,7 +158,7 @@ def test_a_worker_that_only_seems_to_consume_loses_nothing(simulated: SimulatedS
     simulated.consumer("--queue", "wrapped", app="tests.apps.wrapped")
     simulated.until(lambda: simulated.dead("wrapped"))
     (reason,) = simulated.reasons("wrapped").values()
-    assert "TypeError: the worker returned a coroutine" in reason
+    assert "TypeError: the job returned a coroutine" in reason
 
 
 @pytest.mark.medium

@@ -22,7 +22,7 @@ def test_an_executor_refuses_a_consumer_of_another_version():
         consumer.sendall(frame(Start("tests.apps.shapes", {}, sys.path, False)))
         (answer,) = Frames(Up).feed(consumer.recv(READ_AT_ONCE))
         assert isinstance(answer, StartFailed)
-        assert "restart the consumer" in answer.reason
+        assert "restart the worker" in answer.reason
         assert executor.wait(PATIENCE) == 0
 
 

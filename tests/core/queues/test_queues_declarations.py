@@ -190,9 +190,12 @@ def test_what_cannot_be_a_worker() -> None:
         (Yields, "consume_batch is a generator"),
         (generator, "is a generator"),
         (async_generator, "is a generator"),
-        (no_argument, r"no_argument\(\) cannot be a worker"),
-        (two_arguments, r"two_arguments\(email, name\) cannot be a worker, because that is called with one argument"),
-        (TwoArguments, r"consume\(self, event, more\) cannot be a worker"),
+        (no_argument, r"no_argument\(\) cannot be a handler"),
+        (
+            two_arguments,
+            r"two_arguments\(email, name\) cannot be a handler, because that is called with one argument",
+        ),
+        (TwoArguments, r"consume\(self, event, more\) cannot be a handler"),
     ]:
         with pytest.raises(DeclarationError, match=why):
             assign_queue("never")(target)  # type: ignore[type-var]
@@ -270,7 +273,7 @@ def test_an_order_is_checked_against_what_the_worker_takes() -> None:
 
 
 def test_a_batch_worker_cannot_keep_an_order() -> None:
-    with pytest.raises(DeclarationError, match="'ledger' has order_by, and a batch worker"):
+    with pytest.raises(DeclarationError, match="'ledger' has order_by, and a batch handler"):
 
         @assign_queue(Queue("ledger", Entry, order_by="account"))
         class Books(BatchWorker[Entry]):
@@ -379,7 +382,7 @@ def test_limits_that_cannot_work(options: Any, says: str) -> None:
 
 
 def test_a_batch_worker_has_no_limits() -> None:
-    with pytest.raises(DeclarationError, match="which are for single events"):
+    with pytest.raises(DeclarationError, match="which are for single jobs"):
 
         @assign_queue(Queue("limited", Entry, rate="10/s"))
         class Books(BatchWorker[Entry]):

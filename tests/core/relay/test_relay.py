@@ -88,7 +88,7 @@ def test_what_is_wrong_with_one_queue_keeps_no_other(
         queue_json_publish(Queue("a", int), 2, connection=session)
         session.commit()
         eventually(lambda: bodies(broker, "a") == [b"2"])
-    assert "outbox shop: the events for a are waiting: row 1 of postroom_outbox is none of Postroom's" in caplog.text
+    assert "outbox shop: the jobs for a are waiting: row 1 of postroom_outbox is none of Postroom's" in caplog.text
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
@@ -261,7 +261,7 @@ def test_the_database_may_be_killed_under_it(
         watched = opened(database)
         eventually(lambda: watched.relays() == 1)
         server.kill()
-        eventually(lambda: "outbox shop: the events for any queue are waiting" in caplog.text)
+        eventually(lambda: "outbox shop: the jobs for any queue are waiting" in caplog.text)
         server.start()
         session = database.connect()
         queue_json_publish(jobs, 1, connection=session)

@@ -177,7 +177,7 @@ def plain() -> None: ...
     (lambda: job(queue=Queue("typed", int))(plain), "declare the queue without a type"),
     (lambda: job("a", queue=Queue("keyed", limit=1, limit_by="id"))(lambda other: None), "which is no field"),
     (lambda: job(queue=job("own")(lambda: None).queue)(plain), "has a handler already"),
-    (lambda: assign_queue("github")(lambda event: None), "has a worker already"),
+    (lambda: assign_queue("github")(lambda event: None), "has a handler already"),
     (lambda: job(Queue("first"))(plain), r"to share a queue, write @job\(queue=…\)"),
     (lambda: Queue("sized", concurrency=4), r"or to @job\(queue=…, concurrency=4\)"),
 ])  # fmt: skip

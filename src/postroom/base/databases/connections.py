@@ -57,8 +57,8 @@ class DatabaseKind(StrEnum):
 
 
 class ConnectionPool(Struct, frozen=True, array_like=True):
-    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain workers,
-    of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
+    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain
+    handlers, of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
 
     enough_for: int
     shortage: str

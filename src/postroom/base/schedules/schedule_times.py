@@ -5,7 +5,7 @@ is the month's last working day, and a range may wrap around. Where clocks chang
 Island, an hourly schedule can skip a run.
 
 An event that has not started ``MISSED_AFTER`` its time is dropped once a later one is due. That does not apply with
-``missed="all"``, to batch workers and flows, or to retries, redeliveries, requeued dead letters and the events of
+``missed="all"``, to batch handlers and flows, or to retries, redeliveries, requeued dead letters and the events of
 ``schedule run``.
 """
 

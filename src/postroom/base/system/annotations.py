@@ -68,11 +68,11 @@ def without_metadata(hint: Any) -> Any:
     return get_type_hints(SimpleNamespace(__annotations__={"hint": hint}))["hint"]
 
 
-def name_after(worker: Any, function: Callable[..., Any]) -> None:
-    """Copies the module, name and docstring of the application's function to a generated worker. Unlike
-    ``functools.wraps``, it leaves the worker's own signature, from which its payload is read."""
+def name_after(handler: Any, function: Callable[..., Any]) -> None:
+    """Copies the module, name and docstring of the application's function to a generated handler. Unlike
+    ``functools.wraps``, it leaves the handler's own signature, from which its payload is read."""
     for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
-        setattr(worker, attribute, getattr(function, attribute))
+        setattr(handler, attribute, getattr(function, attribute))
 
 
 def coroutine_function(function: F) -> F:

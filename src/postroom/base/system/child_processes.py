@@ -1,7 +1,7 @@
 """Controls what child processes inherit: Python's options, signal handling and PYTHONPATH.
 
-Postroom's commands must work whichever program starts them. And a program that a worker starts must not be affected
-by how Postroom has set up the worker's process.
+Postroom's commands must work whichever program starts them. And a program that a handler starts must not be affected
+by how Postroom has set up the handler's process.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Reads from a module's source, without importing it, whether it declares workers and which modules it imports."""
+"""Reads from a module's source, without importing it, whether it declares handlers and which modules it imports."""
 
 import ast
 import importlib.util
@@ -14,8 +14,8 @@ from typing import Final
 
 from postroom.base.system.libraries import is_library
 
-WORKERS: Final = frozenset({"job", "flow", "assign_queue"})
-DECLARATIONS: Final = WORKERS | {"lifespan", "on_buried", "around_consume", "around_publish"}
+HANDLERS: Final = frozenset({"job", "flow", "assign_queue"})
+DECLARATIONS: Final = HANDLERS | {"lifespan", "on_buried", "around_consume", "around_publish"}
 """The functions of Postroom that declare something which a consumer needs."""
 
 ANY_MODULE: Final = "*"
@@ -107,10 +107,10 @@ class Module:
                 yield "", node.lineno
 
     def factory_calls(self) -> Iterator[tuple[str, int]]:
-        """Yields the name and line of each call at import whose function, in any module, declares a worker. That
+        """Yields the name and line of each call at import whose function, in any module, declares a handler. That
         function may as well be an application's factory, which is why ``declares`` does not count them all."""
         if self._may_declare() and self._tree is not None:
-            search = _Search(WORKERS, self)
+            search = _Search(HANDLERS, self)
             for node in _at_import(self._tree.body):
                 if isinstance(node, ast.Call) and search.finds(self, _dotted(node), True):
                     yield _dotted(node), node.lineno
@@ -173,7 +173,7 @@ class Module:
         if _TEST_IMPORT.search(self.text) or any(each._has_tests() for each in self._children()):
             return True
         tests = set(_TEST.findall(self.text))
-        return bool(tests and tests.difference(name for name, _ in self.declarations(WORKERS)))
+        return bool(tests and tests.difference(name for name, _ in self.declarations(HANDLERS)))
 
     def _is_migrations(self) -> bool:
         """Returns whether this is a package ``migrations`` with Django's numbered modules or Alembic's ``env.py``."""

@@ -416,7 +416,7 @@ def _check_classes(sent: Any, arriving: Any, declared: set[Any]) -> None:
 
 def _as_declared(sent: Any, arriving: Any) -> Any:
     """Returns the payload ``sent`` without the fields that subclasses add to its models. ``arriving`` is the same
-    payload after decoding. The worker would not get those fields, and they may be secret, like the password that a
+    payload after decoding. The handler would not get those fields, and they may be secret, like the password that a
     ``UserCreate`` adds to a ``UserBase``."""
     if isinstance(sent, dict) and isinstance(arriving, dict):
         return {

@@ -12,7 +12,7 @@ _STORED: Final = r"(?s)((?:[\w<>]+\.)*[^\W\d]\w*)(?:: (.*))?"
 
 
 class ErrorInfo(Struct, frozen=True, array_like=True):
-    """``type`` names the exception's class. It is empty if the message is a reason that the worker or Postroom has
+    """``type`` names the exception's class. It is empty if the message is a reason that the handler or Postroom has
     given. Only the message can quote a payload."""
 
     type: str = ""

@@ -1,4 +1,4 @@
-"""An event as its worker sees it: the message's metadata, without the payload."""
+"""An event as its handler sees it: the message's metadata, without the payload."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -13,12 +13,12 @@ from .response import ResponseStruct
 
 
 class Progress(ResponseStruct, frozen=True):
-    """What a worker has reported with ``Event.progress``. A number is None if it was not reported.
+    """What a handler has reported with ``Event.progress``. A number is None if it was not reported.
 
     Attributes:
         done: How much of the work is done.
         total: How much work there is.
-        text: What the worker is doing.
+        text: What the handler is doing.
     """
 
     done: float | None = None
@@ -70,7 +70,7 @@ class Event(Struct, frozen=True):
         Args:
             done: How much of the work is done.
             total: How much work there is.
-            text: What the worker is doing. It is cut after 100 characters.
+            text: What the handler is doing. It is cut after 100 characters.
         """
         report = Progress(None if done is None else float(done), None if total is None else float(total), str(text))
         for listener in _progress_listeners:

@@ -12,7 +12,7 @@ class QueueRole(Enum):
     """What a queue's events are. Executors send the values to their consumer."""
 
     JOB = "job"
-    """Jobs, or the events of any other worker."""
+    """Jobs, or the events of any other handler."""
     FLOW = "flow"
     STEPS = "steps"
     """The parallel steps of a flow."""

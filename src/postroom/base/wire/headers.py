@@ -25,7 +25,7 @@ CALL: Final = "postroom-call"  # True: ``enqueue`` has published it, and the pay
 CALL_DETAILS: Final = "postroom-call-details"  # JSON: what the payload does not say about the call
 VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many failed attempts count towards max_attempts
-RETRIES: Final = "postroom-retries"  # how often its worker has raised a Retry that counts as no attempt
+RETRIES: Final = "postroom-retries"  # how often its handler has raised a Retry that counts as no attempt
 CRASHES: Final = "postroom-crashes"  # how many of its attempts have ended their executor
 TIMEOUT_KILLS: Final = "postroom-timeout-kills"  # how many of those were kills at the time limit, and so no crashes
 FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
@@ -41,10 +41,10 @@ LAST_CRASH: Final = "postroom-last-crash"  # the number of the latest attempt th
 LAST_TIMEOUT: Final = "postroom-last-timeout"  # the number of the latest attempt that was killed at its time limit
 EXHAUSTED: Final = "postroom-exhausted"  # the option, such as max_crashes, that its latest crash has used up
 FAILED_STEP: Final = "postroom-failed-step"  # the name of the flow's step in which the latest failure happened
-CANCELS: Final = "postroom-cancels"  # True: its worker does not run, now or later, for an event with this id
+CANCELS: Final = "postroom-cancels"  # True: its handler does not run, now or later, for an event with this id
 
-PARENT: Final = "postroom-parent"  # the queue, a space, and the id of the event whose worker has published this one
-STEP: Final = "postroom-step"  # the flow's step that gets the worker's result
+PARENT: Final = "postroom-parent"  # the queue, a space, and the id of the event whose handler has published this one
+STEP: Final = "postroom-step"  # the flow's step that gets the handler's result
 STEP_OPTIONS: Final = "postroom-step-options"  # a flow calls the job as a step, with these options as JSON
 RUNNER: Final = "postroom-runner"  # the token of an event that Postroom has published to resume a flow
 
@@ -152,8 +152,8 @@ def has_just_timed_out(headers: Mapping[str, Header]) -> bool:
 
 
 def parent_of(headers: Mapping[str, Header]) -> tuple[str, str]:
-    """Returns the queue and the id of the event whose worker has published this one, or empty strings. The id is
-    also empty if that worker had a batch."""
+    """Returns the queue and the id of the event whose handler has published this one, or empty strings. The id is
+    also empty if that handler had a batch."""
     queue, _, event_id = text(headers, PARENT)[:400].partition(" ")
     return queue, event_id
 
@@ -175,7 +175,7 @@ def has_expired(headers: Mapping[str, Header], now: float) -> bool:
 
 
 def awaits_result(headers: Mapping[str, Header]) -> bool:
-    """Returns whether the worker's result is awaited, because the event is a request or a step of a flow."""
+    """Returns whether the handler's result is awaited, because the event is a request or a step of a flow."""
     return REPLY_TO in headers or STEP in headers
 
 

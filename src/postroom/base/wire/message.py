@@ -57,12 +57,13 @@ class Message(Struct, gc=False):
 
     @property
     def epoch(self) -> str:
-        """The ``Delivery.epoch`` of an event that a consumer has passed to a worker or a hook. It is never stored."""
+        """The ``Delivery.epoch`` of an event that a consumer has passed to a handler or a hook. It is never
+        stored."""
         return ""
 
     @property
     def is_repeated(self) -> bool:
-        """Whether an event that a consumer has passed to a worker may have had an attempt before."""
+        """Whether an event that a consumer has passed to a handler may have had an attempt before."""
         return False
 
 

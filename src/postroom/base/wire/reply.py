@@ -1,4 +1,4 @@
-"""Replies to requests: a worker's result as JSON, or the name and message of an error. Nothing is pickled."""
+"""Replies to requests: a handler's result as JSON, or the name and message of an error. Nothing is pickled."""
 
 import msgspec
 from msgspec import Struct
@@ -15,7 +15,7 @@ MAX_ERROR_NAME_LENGTH = 255
 
 
 class WrongReply(PostroomError):
-    """A worker's result cannot be encoded as JSON, or is too large. Callers see this class's name in their error."""
+    """A handler's result cannot be encoded as JSON, or is too large. Callers see this class's name in their error."""
 
 
 class Reply(Struct):
@@ -64,4 +64,4 @@ def returned(queue: str, reply: Reply) -> object:
     if not name:
         return value
     text = str(value.get("text", "")) if isinstance(value, dict) else ""
-    raise RequestFailed(f"the worker of queue {queue!r} raised {name}{': ' if text else ''}{text}", name, text)
+    raise RequestFailed(f"the handler of queue {queue!r} raised {name}{': ' if text else ''}{text}", name, text)

@@ -39,7 +39,7 @@ class Outcome(StrEnum):
     FAILED = "failed"
     CANCELLED = "cancelled"
     DROPPED = "dropped"
-    """Its worker raised ``Drop``, it expired, or another event replaced it."""
+    """Its handler raised ``Drop``, it expired, or another event replaced it."""
 
 
 class CancelOutcome(Enum):

@@ -159,8 +159,8 @@ class ValueType:
 
 
 class UncheckedType(ValueType):
-    """The result of a partial, a callable object or another queue's worker. It is decoded as if it had no annotation.
-    Where the annotation fits, objects also get the attributes of its classes."""
+    """The result of a partial, a callable object or another queue's handler. It is decoded as if it had no
+    annotation. Where the annotation fits, objects also get the attributes of its classes."""
 
     def __init__(self, annotated: ValueType) -> None:
         super().__init__(Any)

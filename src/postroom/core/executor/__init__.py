@@ -1,1 +1,1 @@
-"""The executor: the child process that imports the application and runs its workers."""
+"""The executor: the child process that imports the application and runs its handlers."""

@@ -1,4 +1,4 @@
-"""Async workers: one event loop for all of them, and one task for each event or batch."""
+"""Async handlers: one event loop for all of them, and one task for each event or batch."""
 
 import asyncio
 import contextlib
@@ -25,10 +25,10 @@ _NOTHING_AROUND = contextlib.nullcontext()
 
 
 class Slots:
-    """The slots that the async workers of an executor share. Only the loop's thread takes and returns them.
+    """The slots that the async handlers of an executor share. Only the loop's thread takes and returns them.
 
     While any is taken, ``loop`` enforces their time limits too, because the main thread may be running a synchronous
-    worker that takes no signals. The consumer sees from the same timer whether the loop is blocked."""
+    handler that takes no signals. The consumer sees from the same timer whether the loop is blocked."""
 
     def __init__(self, scoreboard: Scoreboard, loop: asyncio.AbstractEventLoop | None, *slots: Slot) -> None:
         self._scoreboard = scoreboard
@@ -61,9 +61,9 @@ class Slots:
 
 
 class HandlerTasks:
-    """Runs the events of one async worker as tasks on ``loop``. Any thread may call ``put``, ``recall`` and ``end``.
+    """Runs the events of one async handler as tasks on ``loop``. Any thread may call ``put``, ``recall`` and ``end``.
 
-    A worker may cancel all tasks on the loop, or stop it. So a task's done callback frees its slot, and an event
+    A handler may cancel all tasks on the loop, or stop it. So a task's done callback frees its slot, and an event
     whose task was cancelled before it started is queued again.
     """
 
@@ -80,7 +80,7 @@ class HandlerTasks:
         self._end: Future[None] | None = None
 
     def put(self, items: list[Item], slots: int) -> None:
-        """Queues events to be consumed, ``slots`` at a time. For a batch worker they are one batch."""
+        """Queues events to be consumed, ``slots`` at a time. For a batch handler they are one batch."""
         self._report.slots = slots
         if self._is_batch:
             self._waiting.append(list(items))
@@ -182,7 +182,7 @@ class HandlerTasks:
             returned = await runner.call(attempt)
             if item.headers and h.awaits_result(item.headers):
                 reply = await runner.deliver_result_async(attempt, returned)
-        except BaseException as raised:  # noqa: BLE001 - Whatever a worker raises is its failure.
+        except BaseException as raised:  # noqa: BLE001 - Whatever a handler raises is its failure.
             error = raised
         interruption = slot.disarm()
         if error is not None:
@@ -217,7 +217,7 @@ class HandlerTasks:
             with marking_done(report, decoded):
                 restart = partial(_restart_time_limit, slot, slot.started)
                 await runner.call(begin_part(report, decoded, restart))
-        except BaseException as raised:  # noqa: BLE001 - Whatever a worker raises is its failure.
+        except BaseException as raised:  # noqa: BLE001 - Whatever a handler raises is its failure.
             error = raised
         interruption = slot.disarm()
         if error is not None:
@@ -233,13 +233,13 @@ def _cancel(task: "asyncio.Task[None]", statements: StatementScope) -> None:
 
 
 def _cause(error: BaseException, interruption: BaseException | None) -> BaseException:
-    """Returns the exception to report for a worker's ``error``. A CancelledError is replaced by ``interruption``, the
-    exception for which the slot has cancelled the task. Without one, it gets a message if it has none."""
+    """Returns the exception to report for a handler's ``error``. A CancelledError is replaced by ``interruption``,
+    the exception for which the slot has cancelled the task. Without one, it gets a message if it has none."""
     if isinstance(error, asyncio.CancelledError):
         if interruption is not None:
             return interruption.with_traceback(error.__traceback__)
         if not error.args:
-            error.args = ("its task was cancelled, by its own worker or by one that cancelled all tasks",)
+            error.args = ("its task was cancelled, by the job itself or by one that cancelled all tasks",)
     return error
 
 
@@ -250,7 +250,7 @@ def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) 
 
 
 def consume_here(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
-    """Consumes a batch or single events of an async worker, one after the other, and waits for them."""
+    """Consumes a batch or single events of an async handler, one after the other, and waits for them."""
     loop = current_loop.get()
     tasks = HandlerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)
     tasks.put(items, 1)

@@ -1,4 +1,4 @@
-"""Calls the extensions' ``on_ended`` for an event that its consumer has ended, in a process that runs no workers."""
+"""Calls the extensions' ``on_ended`` for an event that its consumer has ended, in a process that runs no handlers."""
 
 from collections.abc import Callable, Sequence
 from contextvars import copy_context

@@ -1,4 +1,4 @@
-"""An event loop for workers that run in a debugger or a test, on the thread that waits for them."""
+"""An event loop for handlers that run in a debugger or a test, on the thread that waits for them."""
 
 import asyncio
 import threading
@@ -9,7 +9,8 @@ from postroom.core.runtime.handler_loop import WAKE_INTERVAL, HandlerLoop
 
 
 class CallersLoop(HandlerLoop):
-    """An event loop without a thread. It runs while a thread waits for it, and so not during a synchronous worker."""
+    """An event loop without a thread. It runs while a thread waits for it, and so not during a synchronous
+    handler."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,7 +24,7 @@ class CallersLoop(HandlerLoop):
             futures.wait([future])
             return
         future.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
-        while not future.done():  # a worker or another waiting thread may stop the loop too
+        while not future.done():  # a handler or another waiting thread may stop the loop too
             if not self._running.acquire(blocking=False):
                 futures.wait([future], WAKE_INTERVAL)
                 continue

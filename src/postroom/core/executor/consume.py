@@ -104,14 +104,14 @@ def begin_part(report: OutcomeReport, part: list[Opened], restart_time_limit: Ca
 
 def marking_done(report: OutcomeReport, part: list[Opened]) -> AbstractContextManager[None]:
     """Returns a context manager in which ``Event.done`` marks these events as finished on the scoreboard, which
-    survives a crash. It does nothing for a worker with ``once``."""
-    if report.runner.options.once:  # A failure rolls back what the worker has done.
+    survives a crash. It does nothing for a handler with ``once``."""
+    if report.runner.options.once:  # A failure rolls back what the handler has done.
         return nullcontext()
     # The key is the identity of the ``Event``, because a batch may have the same id twice.
     places: dict[int, int] = {}
 
     def mark(done: Event) -> None:
-        if len(places) < len(part):  # The places are filled in late, because most workers never call this.
+        if len(places) < len(part):  # The places are filled in late, because most handlers never call this.
             places.update({id(event): item.place for item, event, _ in part})
         if id(done) in places:
             report.scoreboard.states[places[id(done)]] = FINISHED
@@ -123,7 +123,7 @@ def end_part(
     report: OutcomeReport, part: list[Opened], error: BaseException | None, started: float, idle: bool
 ) -> list[list[Opened]]:
     """Reports the outcome of a batch, or of a part of one, and returns the parts that must run again. If several
-    events have failed together, these are the halves of those that the worker has not marked as done. A ``Retry``
+    events have failed together, these are the halves of those that the handler has not marked as done. A ``Retry``
     with ``hold`` applies to them all instead. ``idle`` means that no other event waits."""
     places = [item.place for item, _, _ in part]
     if error is None:
@@ -141,7 +141,7 @@ def end_part(
         return []
     report.scoreboard.mark_all([item.place for item, _, _ in unfinished], SENT)
     if not unfinished:
-        log.error("a batch of %s has raised after all its events were done", report.runner.name, exc_info=error)
+        log.error("a batch of %s has raised after all its jobs were done", report.runner.name, exc_info=error)
     drop_tracebacks(error)
     if done:
         report.done(done_in_order, time.monotonic() - started, idle=True)
@@ -165,13 +165,13 @@ def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> 
         try:
             slot.arm(place)
             result = act(*arguments)
-        except BaseException as raised:  # noqa: BLE001 - sys.exit in a worker is a failure like any other.
+        except BaseException as raised:  # noqa: BLE001 - sys.exit in a handler is a failure like any other.
             error = raised
         fired = slot.disarm()
         if fired is not None and type(error) is type(fired) and error is not None:
             error.args = fired.args  # Only a class can be raised in another thread, so the message was lost.
-    except BaseException as late:  # noqa: BLE001 - A worker may choose the exception of its time limit.
-        # The interruption has arrived after the worker ended, and before the slot was disarmed.
+    except BaseException as late:  # noqa: BLE001 - A handler may choose the exception of its time limit.
+        # The interruption has arrived after the handler ended, and before the slot was disarmed.
         error = late
         slot.disarm()
     return result, error

@@ -1,4 +1,4 @@
-"""The process that runs workers: it imports the application, gets events from the consumer, and hands them to
+"""The process that runs handlers: it imports the application, gets events from the consumer, and hands them to
 threads."""
 
 import faulthandler
@@ -75,7 +75,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     start = next(channel.inbox)
     assert isinstance(start, Start)
     if start.protocol != PROTOCOL:
-        reason = "Postroom itself has been updated meanwhile: restart the consumer"
+        reason = "Postroom itself has been updated meanwhile: restart the worker"
         channel.send(StartFailed(reason, outdated=True))
         return
     _prepare_process(scoreboard_fd)
@@ -100,7 +100,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
 
 
 def work(channel: "Channel", declared: Declared, start: Start, log: handler_log.HandlerLog) -> None:
-    """Forks as often as the consumer asks, and then runs workers or hooks until it is told to stop. Each forked
+    """Forks as often as the consumer asks, and then runs handlers or hooks until it is told to stop. Each forked
     process continues here."""
     while isinstance(message := next(channel.inbox), Fork | Announce):
         if isinstance(message, Fork):
@@ -140,13 +140,13 @@ def _prepare_fork(channel: "Channel") -> str:
 def _serve(started: list[Started], serve: Serve, channel: "Channel", log: handler_log.HandlerLog) -> None:
     if serve.threads != 1:
         share_one_heap()
-    workers = Handlers(started, serve, Scoreboard(channel.scoreboard_fd), channel.send)
-    log.running = workers.running
-    handle_signal(SOFT_LIMIT, lambda *_: workers.interrupt_main_thread())
-    workers.start()
+    handlers = Handlers(started, serve, Scoreboard(channel.scoreboard_fd), channel.send)
+    log.running = handlers.running
+    handle_signal(SOFT_LIMIT, lambda *_: handlers.interrupt_main_thread())
+    handlers.start()
     database = current().database
     channel.send(Ready([] if database is None else database.connection_pools()))
-    workers.run(channel.inbox)
+    handlers.run(channel.inbox)
 
 
 class Channel:
@@ -186,7 +186,7 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
     consumer finds the copy's socket closed."""
     if any(queue.kind.is_async for queue in declared.queues):
         from . import async_handlers  # noqa: F401 - the copies share it
-    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    signal_handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     try:
         is_copy = len(channel.received) == 2 and fork.fork(request.template, start.foreground)
     except OSError as error:
@@ -199,8 +199,8 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
     channel.close()
     if declared.fork_obstacle:
         fork.skip_inherited_cleanup()
-    for number, handler in handlers.items():
-        if signal.getsignal(number) is not handler:  # a fork removes Postroom's handlers
+    for number, handler in signal_handlers.items():
+        if signal.getsignal(number) is not handler:  # a fork removes Postroom's signal handlers
             signal.signal(number, handler)
             signal.siginterrupt(number, False)
     own = Channel(*channel.received)
@@ -306,12 +306,12 @@ def refuse_gevent() -> None:
         raise DeclarationError(
             "workers need real threads, and gevent's monkey.patch_all() has replaced them. Call it only where the "
             "web server starts (gunicorn -k gevent calls it by itself), not in a module that workers import. To have "
-            "many events in hand at a time, write the worker as an async function or give it concurrency="
+            "many jobs running at a time, write the job as an async function or give it concurrency="
         )
 
 
 def declaration_of(assignment: Assignment) -> QueueDeclaration:
-    """Returns the options of a queue and its worker, as they are sent to the consumer."""
+    """Returns the options of a queue and its handler, as they are sent to the consumer."""
     queue, options = assignment.queue, assignment.options
     return QueueDeclaration(
         **structs.asdict(options),
@@ -340,7 +340,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
 def _started(
     inbox: Iterator[Any], channel: Channel, log: handler_log.HandlerLog, stops: ExitStack
 ) -> tuple[list[Started], Serve | None]:
-    """Starts the lifespans, and the workers of the queues that the consumer names. Returns the workers and the
+    """Starts the lifespans, and the handlers of the queues that the consumer names. Returns the latter and the
     message that names them, or neither if they cannot start or the executor is stopped first. Pushes their cleanup
     onto ``stops``. Meanwhile it answers requests to call hooks, so an executor for hooks stays here."""
     started: dict[str, Started] = {}
@@ -393,8 +393,8 @@ def _started(
 
 
 def _start(assignment: Assignment, threads: int | None) -> Started:
-    """Starts a worker, and returns its runner and its own thread, if any. A class with ``__init__``, ``start`` or
-    ``stop`` may use objects that are bound to one thread. So it gets one, unless it is async or all workers run on
+    """Starts a handler, and returns its runner and its own thread, if any. A class with ``__init__``, ``start`` or
+    ``stop`` may use objects that are bound to one thread. So it gets one, unless it is async or all handlers run on
     the main thread."""
     target = assignment.target
     has_hooks = isinstance(target, type) and any(

@@ -1,4 +1,4 @@
-"""Converts a worker's exception into the outcome that is sent to the consumer."""
+"""Converts a handler's exception into the outcome that is sent to the consumer."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -63,7 +63,7 @@ def failure(
             after = Retry(after=error.after).after
         elif rule.drop and kind is FailureKind.FAILED:
             kind = FailureKind.DROP
-        trace = exception_text.of_worker(error) if _needs_traceback(error, kind, rule) else ""
+        trace = exception_text.of_handler(error) if _needs_traceback(error, kind, rule) else ""
         failed = Failed(
             kind,
             info,

@@ -1,5 +1,5 @@
-"""Formats the log records of workers like the consumer's, with their queue and event. The application's own handlers
-take precedence."""
+"""Formats the log records of handlers like the consumer's, with their queue and event. The application's own logging
+handlers take precedence."""
 
 import io
 import logging
@@ -28,7 +28,7 @@ def log_to_stderr(style: LogStyle) -> "HandlerLog":
     afterwards."""
     log = HandlerLog(style)
     logging.root.addHandler(log)
-    if isinstance(sys.stdout, io.TextIOWrapper):  # what a worker prints is there when it happens, not 8 kB later
+    if isinstance(sys.stdout, io.TextIOWrapper):  # what a handler prints is there when it happens, not 8 kB later
         sys.stdout.reconfigure(line_buffering=True)
     configure = logging.basicConfig
 
@@ -47,7 +47,7 @@ class HandlerLog(logging.StreamHandler[Any]):
     unless the application has set a level.
 
     ``running`` returns the events that this process is consuming. If there is only one, records from threads that a
-    worker has started are attributed to it. ``starting`` is the queue whose worker is starting.
+    handler has started are attributed to it. ``starting`` is the queue whose handler is starting.
     """
 
     def __init__(self, style: LogStyle) -> None:
@@ -123,11 +123,11 @@ class HandlerLog(logging.StreamHandler[Any]):
             text = " ".join(filter(None, (queue, *ids[:1], others, text)))
         return text, {**fields, "logger": record.name}
 
-    def _place(self, of_worker: bool) -> Running:
+    def _place(self, of_handler: bool) -> Running:
         events = current_events()
         if events:
             return events[0].queue, [event.id for event in events]
-        running = self.running() if of_worker else []
+        running = self.running() if of_handler else []
         return running[0] if len(running) == 1 else (self.starting, ())
 
 

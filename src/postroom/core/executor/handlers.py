@@ -1,4 +1,4 @@
-"""The started workers of an executor: hands them the consumer's events, and reports their progress."""
+"""The started handlers of an executor: hands them the consumer's events, and reports their progress."""
 
 import math
 import sys
@@ -51,11 +51,11 @@ if TYPE_CHECKING:
 MAX_PROGRESS_LENGTH: Final = 100  # characters
 
 Started = tuple[QueueRunner, OwnThread | None]
-"""A worker, and the thread on which it has started if it needs one of its own."""
+"""A handler, and the thread on which it has started if it needs one of its own."""
 
 
 class Handlers:
-    """The workers of all queues of an executor. Synchronous ones share a pool of threads, and async ones share an
+    """The handlers of all queues of an executor. Synchronous ones share a pool of threads, and async ones share an
     event loop. A pool of one thread uses the main thread, where the soft time limit can interrupt even a system call.
     A larger one uses it for the events for which the consumer asks."""
 
@@ -85,7 +85,7 @@ class Handlers:
         self._is_shutdown = False  # the consumer stops too
         self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
         self.running = self._pool.running
-        """Returns the events that the synchronous workers are consuming."""
+        """Returns the events that the synchronous handlers are consuming."""
         recycles = any(runner.options.recycle_memory for runner, _ in started)
         for runner, thread in started:
             report = OutcomeReport(runner, scoreboard, send, self._waiting, recycles)
@@ -261,7 +261,7 @@ class Handlers:
             now = time.monotonic()
             due = min(report.flush_if_due(now) for report in self._reports.values())
             events = []
-            for _ in range(len(self._progress)):  # a worker may add the next one faster than we take it
+            for _ in range(len(self._progress)):  # a handler may add the next one faster than we take it
                 (queue, event_id), progress = self._progress.popitem()
                 events.append((queue, event_id, structs.replace(progress, text=_short(progress.text))))
             if events:
@@ -269,7 +269,7 @@ class Handlers:
 
     def _note_progress(self, queue: str, event_id: str, progress: event.Progress) -> None:
         """Buffers a progress report. It never blocks, so any thread or signal handler may call it. Reports from a
-        worker's forked child are never sent."""
+        handler's forked child are never sent."""
         self._progress[queue, event_id] = progress
         if self._waiting.empty():
             self._waiting.put(None)

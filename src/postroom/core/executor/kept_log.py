@@ -23,8 +23,8 @@ _accepted: ContextVar[list[logging.LogRecord] | None] = ContextVar("postroom_acc
 
 
 def listen(queue: str, listener: Listener) -> None:
-    """Passes each line that the queue's worker logs to ``listener``, as the filters of its logger and handlers have
-    left it, because they may redact it."""
+    """Passes each line that the queue's handler logs to ``listener``, as the filters of its logger and logging
+    handlers have left it, because they may redact it."""
     if not _listeners:
         _wrap_logging()
     _listeners[queue] = listener

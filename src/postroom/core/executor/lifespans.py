@@ -1,4 +1,4 @@
-"""Starts and ends the application's lifespans in a process that runs workers."""
+"""Starts and ends the application's lifespans in a process that runs handlers."""
 
 import os
 import sys

@@ -1,5 +1,5 @@
-"""The thread on which a worker starts, consumes and stops. So a worker can use objects that are bound to one thread,
-such as a connection to SQLite."""
+"""The thread on which a handler starts, consumes and stops. So a handler can use objects that are bound to one
+thread, such as a connection to SQLite."""
 
 import os
 import sys

@@ -37,8 +37,8 @@ from postroom.core.runtime.extension import QueuePolicy
 
 # Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.
 SOFT_LIMIT = 0 if IS_WINDOWS else signal.SIGURG
-"""The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because
-workers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
+"""The signal that makes an executor raise TimeLimitReached or EventCancelled in a handler. It is not SIGALRM, because
+handlers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
 
 STACKS = 0 if IS_WINDOWS else signal.SIGUSR1
 """The signal that makes an executor write all stacks behind its scoreboard, even from within C. It reads them without
@@ -80,7 +80,7 @@ class JobDeclaration(Struct, frozen=True, array_like=True):
 
 
 class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
-    """The options of a queue and its worker, as the consumer needs them. If jobs share the queue, ``jobs`` has
+    """The options of a queue and its handler, as the consumer needs them. If jobs share the queue, ``jobs`` has
     their own. ``is_job`` is true for a job, a flow or a task of Django, which may run beside itself."""
 
     name: str
@@ -124,7 +124,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
 
 
 class Declared(Struct, tag=2, array_like=True):
-    """Up: what the application declares. ``queues`` have a worker, and ``project`` lists the application's packages.
+    """Up: what the application declares. ``queues`` have a handler, and ``project`` lists the application's packages.
 
     An extension must record the ending of an event if its queue is in ``on_buried``, or if it has one of
     ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
@@ -161,20 +161,20 @@ class StartFailed(Struct, tag=3, array_like=True):
 
 
 class Starting(Struct, tag=28, array_like=True):
-    """Up, after Serve: the worker of this queue starts now. An empty name means that no worker is starting."""
+    """Up, after Serve: the handler of this queue starts now. An empty name means that no handler is starting."""
 
     queue: str
 
 
 class Unable(Struct, tag=13, array_like=True):
-    """Up, after Serve: the workers of these queues cannot start, and why. If the other queues' workers have started,
-    the executor waits for a Serve that names only those."""
+    """Up, after Serve: the handlers of these queues cannot start, and why. If the other queues' handlers have
+    started, the executor waits for a Serve that names only those."""
 
     reasons: dict[str, str]
 
 
 class Serve(Struct, tag=4, array_like=True):
-    """Down: the queues that this executor serves, the most threads that their synchronous workers share, and its
+    """Down: the queues that this executor serves, the most threads that their synchronous handlers share, and its
     number in its pool. ``is_shared`` means that a queue which is not thread-safe can be moved away from the others.
     ``is_adaptive`` means that the pool sizes itself, and that a ``Work`` may ask for the main thread."""
 
@@ -199,20 +199,20 @@ class Forked(Struct, tag=20, array_like=True):
 
 
 class Ready(Struct, tag=5, array_like=True):
-    """Up: the workers have started, and events may come. ``pools`` are those of the application's database."""
+    """Up: the handlers have started, and events may come. ``pools`` are those of the application's database."""
 
     pools: list[ConnectionPool] = []
 
 
 class UsedDatabase(Struct, tag=29, array_like=True):
-    """Up, once for each queue, at the latest before an outcome: its worker has used the application's database. On
+    """Up, once for each queue, at the latest before an outcome: its handler has used the application's database. On
     SQLite only writing counts."""
 
     queue: str
 
 
 class NeedsOwnProcess(Struct, tag=33, array_like=True):
-    """Up: a worker of this queue changes the working directory. The executor gives back all further events."""
+    """Up: a handler of this queue changes the working directory. The executor gives back all further events."""
 
     queue: str
 
@@ -290,7 +290,7 @@ class HooksDone(Struct, tag=15, array_like=True):
 
 
 class Work(Struct, tag=6, array_like=True):
-    """Down: events of one queue, and how many of its events may run at a time from now on. For a batch worker they
+    """Down: events of one queue, and how many of its events may run at a time from now on. For a batch handler they
     are one batch. With ``on_main_thread``, the first of them runs there. ``is_exclusive`` promises that no other
     event runs in the executor meanwhile."""
 
@@ -316,7 +316,7 @@ class Done(Struct, tag=7, array_like=True):
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
-    the error because the worker was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
+    the error because the handler was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
     key or queue waits for ``after`` seconds too."""
 
     queue: str
@@ -345,7 +345,7 @@ class Recall(Struct, tag=11, array_like=True):
 
 
 class GetStacks(Struct, tag=16, array_like=True):
-    """Down: send the stack traces of the running workers. An executor that holds the GIL in C does not answer."""
+    """Down: send the stack traces of the running handlers. An executor that holds the GIL in C does not answer."""
 
 
 class Interrupted(Struct, tag=25, array_like=True):
@@ -353,7 +353,7 @@ class Interrupted(Struct, tag=25, array_like=True):
 
 
 class Stacks(Struct, tag=17, array_like=True):
-    """Up, after GetStacks: the stacks of the workers that run, by the places of their events."""
+    """Up, after GetStacks: the stacks of the handlers that run, by the places of their events."""
 
     stacks: dict[int, str]
 

@@ -69,7 +69,7 @@ class OutcomeReport:
         if runner.queue.keep_details:
             kept_log.listen(runner.name, self._keep_line)
             self._send = self._send_after_lines
-        self._watches_database = runner.has_database  # It stops once the worker has used the database.
+        self._watches_database = runner.has_database  # It stops once the handler has used the database.
         self._records_starts = runner.policy.records_starts
         self._lock = threading.Lock()
         # The buffer is ``_unsent``, followed by an open group of quick successes that will become one outcome.
@@ -121,7 +121,7 @@ class OutcomeReport:
             self.done([place], seconds, idle, steps)
 
     def used_database(self) -> None:
-        """Tells the consumer, once, that the worker uses the application's database."""
+        """Tells the consumer, once, that the handler uses the application's database."""
         if self._watches_database:
             self._watches_database = False
             self._send(UsedDatabase(self.runner.name))
@@ -157,7 +157,7 @@ class OutcomeReport:
 
     def flush_if_due(self, now: float) -> float:
         """Sends the log lines, and the outcomes if they have been buffered for ``FLUSH_INTERVAL``. Returns when the
-        remaining outcomes are due, or infinity. A busy worker sends them before that, and each further message would
+        remaining outcomes are due, or infinity. A busy handler sends them before that, and each further message would
         cost the consumer a round trip to the broker."""
         with self._lock:
             if self._due <= now:

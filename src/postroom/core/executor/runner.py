@@ -1,4 +1,4 @@
-"""Starts a queue's worker, composes its extensions, and decodes its events."""
+"""Starts a queue's handler, composes its extensions, and decodes its events."""
 
 import inspect
 import os
@@ -47,11 +47,12 @@ _CAUSES = {
 
 
 class QueueRunner:
-    """A queue's worker, wrapped in the extensions that apply to it. ``handler`` runs an attempt, and is a coroutine
-    function if the worker is async. ``around_delivery`` creates the context managers that surround each delivery.
+    """A queue's handler, wrapped in the extensions that apply to it. The attribute ``handler`` is the result: it runs
+    an attempt, and is a coroutine function if the handler is async. ``around_delivery`` creates the context managers
+    that surround each delivery.
 
-    Each event begins with a copy of ``context``. It has the context variables that imports and the worker's ``start``
-    have set, so what one event sets never reaches the next."""
+    Each event begins with a copy of ``context``. It has the context variables that imports and the handler's
+    ``start`` have set, so what one event sets never reaches the next."""
 
     def __init__(
         self,
@@ -59,8 +60,8 @@ class QueueRunner:
         clock: Callable[[], float] | None = None,
         to_sync: Callable[[Any], Any] | None = None,
     ) -> None:
-        """Starts the worker. Raises what its start raises, and PostroomError if an extension cannot work. ``clock``
-        replaces that of the runtime. ``to_sync`` converts an async worker, which then runs as a synchronous one."""
+        """Starts the handler. Raises what its start raises, and PostroomError if an extension cannot work. ``clock``
+        replaces that of the runtime. ``to_sync`` converts an async handler, which then runs as a synchronous one."""
         self.queue = assignment.queue
         name = assignment.queue.name
         self.name = name
@@ -72,20 +73,20 @@ class QueueRunner:
         """Set when the process waits for the running events so that it can exit."""
         self.is_stopping = self.stopping.is_set
         self._assignment = assignment
-        self._worker: Any = None
+        self._instance: Any = None
         consume: Callable[[Any], Any] = assignment.target
         self.context = copy_context()
         if inspect.isclass(assignment.target):
-            self._worker = self._set_up(assignment.target)
-            name_instance(self._worker, name)
-            consume = self._worker.consume_batch if self.kind.is_batch else self._worker.consume
-            self._set_up(self._worker.start)
+            self._instance = self._set_up(assignment.target)
+            name_instance(self._instance, name)
+            consume = self._instance.consume_batch if self.kind.is_batch else self._instance.consume
+            self._set_up(self._instance.start)
         if to_sync is not None and self.kind.is_async:
             consume = to_sync(consume)
             self.kind = HandlerKind.BATCH if self.kind.is_batch else HandlerKind.FUNCTION
         self._extensions = current().extensions
         self._wanted = assignment.extensions
-        # This is the innermost handler: a child that the worker forks must not end the transaction around it.
+        # This is the innermost wrapper: a child that the handler forks must not end the transaction around it.
         if self.kind.is_async:
             self._inner = _in_this_process_async(consume)
         else:
@@ -101,11 +102,11 @@ class QueueRunner:
             self.stop()
             raise
         self.maintenance = [partial(extension.maintain, name) for extension in self._select(Extension.maintain)]
-        """The functions to call about once a second, on a thread that runs no worker."""
+        """The functions to call about once a second, on a thread that runs no handler."""
 
     def compose(self) -> None:
         """Rebuilds ``handler`` and ``around_delivery`` if the extensions have changed since the last call. Call it
-        before each delivery, because a worker may register middleware, or import Sentry's SDK, while it runs."""
+        before each delivery, because a handler may register middleware, or import Sentry's SDK, while it runs."""
         version = self._extensions.version()
         if version == self._version:
             return
@@ -121,7 +122,7 @@ class QueueRunner:
         self._version = version
 
     def run(self, item: Item, restart_time_limit: Callable[..., None]) -> bytes | None:
-        """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the worker raise."""
+        """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the handler raise."""
         payload = self.open(item)
         events = (event_of(self.name, item),)
         attempt = Attempt(self.name, (item,), events, payload, self.clock, restart_time_limit, self.is_stopping)
@@ -137,7 +138,7 @@ class QueueRunner:
         return self.handler(attempt)
 
     def deliver_result(self, attempt: Attempt, returned: Any) -> bytes | None:
-        """Passes the worker's result to the extensions' ``on_result``. Returns it as JSON if the event is a request,
+        """Passes the handler's result to the extensions' ``on_result``. Returns it as JSON if the event is a request,
         and otherwise None. Does nothing if the attempt has deferred its result."""
         if attempt.result_deferred:
             return None
@@ -244,7 +245,7 @@ class QueueRunner:
                 raise Expired(f"it expired {seconds_late:.1f} s ago")
         if h.awaits_result(headers) and self.kind.is_batch:
             raise Unsupported(
-                f"queue {self.name!r} has a batch worker, which returns no results for requests or steps; "
+                f"queue {self.name!r} has a batch handler, which returns no results for requests or steps; "
                 "publish to it instead"
             )
 
@@ -272,12 +273,12 @@ class QueueRunner:
         return assignment
 
     def stop(self) -> None:
-        if self._worker is not None:
-            self._set_up(self._worker.stop)
+        if self._instance is not None:
+            self._set_up(self._instance.stop)
 
     def _set_up(self, method: Callable[[], Any]) -> Any:
-        """Calls the constructor, ``start`` or ``stop`` of a worker class inside ``around_start``, and returns the
-        result. For an async worker, the call runs on the event loop."""
+        """Calls the constructor, ``start`` or ``stop`` of a handler class inside ``around_start``, and returns the
+        result. For an async handler, the call runs on the event loop."""
 
         def call() -> Any:
             with around_start():
@@ -297,7 +298,7 @@ class QueueRunner:
 
 def around_start() -> AbstractContextManager[object]:
     """Enters the extensions' ``around_start``, and returns a context manager that exits them. It surrounds the start
-    and the stop of a worker class or a lifespan."""
+    and the stop of a handler class or a lifespan."""
     extensions = current().extensions.select(Extension.around_start)
     return entered([extension.around_start for extension in extensions])
 
@@ -315,15 +316,15 @@ def _forked() -> None:
 os.register_at_fork(after_in_child=_forked)
 
 
-def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
-    """Returns a handler that calls the worker with the attempt's payload, and refuses a coroutine or generator as its
-    result. If the worker forks and the child returns or raises, the child exits as a script would, because
+def _in_this_process(function: Callable[[Any], Any]) -> Handler:
+    """Returns a ``Handler`` that calls the function with the attempt's payload, and refuses a coroutine or generator
+    as its result. If the function forks and the child returns or raises, the child exits as a script would, because
     transactions, connections and the event belong to its parent."""
     forks = _forks
 
     def consume(attempt: Attempt) -> Any:
         try:
-            returned = worker(attempt.payload)
+            returned = function(attempt.payload)
         finally:
             if _forks != forks:
                 _end(sys.exception())
@@ -335,12 +336,12 @@ def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
     return consume
 
 
-def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
+def _in_this_process_async(function: Callable[[Any], Any]) -> Handler:
     forks = _forks
 
     async def consume(attempt: Attempt) -> Any:
         try:
-            returned = await worker(attempt.payload)
+            returned = await function(attempt.payload)
         finally:
             if _forks != forks:
                 _end(sys.exception())
@@ -369,7 +370,7 @@ def _end(error: BaseException | None) -> NoReturn:
 
 
 def _refuse_what_never_ran(returned: Any) -> None:
-    """Raises TypeError if the worker returned a coroutine or a generator, as an async function behind a decorator
+    """Raises TypeError if the handler returned a coroutine or a generator, as an async function behind a decorator
     does. It has not run, and its event would be lost."""
     if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
         kind = "coroutine" if inspect.iscoroutine(returned) else type(returned).__name__
@@ -377,6 +378,6 @@ def _refuse_what_never_ran(returned: Any) -> None:
         if close is not None:
             close()
         raise TypeError(
-            f"the worker returned a {kind}, so it has not run: a decorator must await async code, and iterate over "
+            f"the job returned a {kind}, so it has not run: a decorator must await async code, and iterate over "
             "a generator"
         )

@@ -16,13 +16,13 @@ from .waker import Waker, start_waker
 
 class Slot:
     """Holds one running event at a time. The consumer measures its time on the scoreboard and sends a signal,
-    whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled and ShuttingDown are raised in the
+    whereupon ``enforce`` raises TimeLimitReached in the handler. EventCancelled and ShuttingDown are raised in the
     same way. All cancel the event's database statements, and have a ``Waker`` end its blocking call and its children.
 
-    Call ``begin`` in the event's context, ``arm`` before the worker runs, ``disarm`` right after it, and ``vacate``
+    Call ``begin`` in the event's context, ``arm`` before the handler runs, ``disarm`` right after it, and ``vacate``
     when the outcome is reported. Until then the consumer sees the event in its slot, and kills the executor at the
     hard limit. ``started`` is when the latest event was armed, in monotonic seconds. Any thread may call ``stack``
-    for the worker's stack trace.
+    for the handler's stack trace.
     """
 
     def __init__(self, scoreboard: Scoreboard) -> None:
@@ -74,7 +74,7 @@ class Slot:
         error: type[BaseException] | None = TimeLimitReached,
     ) -> None:
         """Starts the time limit again, with ``limit`` seconds instead of the usual ones. At the limit, ``error`` is
-        raised in the worker unless it is None, and ``margin`` seconds later the executor is killed."""
+        raised in the handler unless it is None, and ``margin`` seconds later the executor is killed."""
         with self._lock:
             # This is one statement, because the signal's handler must not see the new ``_fired`` and the old error.
             self._fired, self._error = None, error
@@ -87,7 +87,7 @@ class Slot:
             waker.resume()
 
     def disarm(self) -> BaseException | None:
-        """Stops ``enforce`` from raising in the worker. Returns the exception that it has raised, if any, after it
+        """Stops ``enforce`` from raising in the handler. Returns the exception that it has raised, if any, after it
         has ended the event's children."""
         with self._lock:
             self._armed = False
@@ -102,14 +102,14 @@ class Slot:
         return self._fired
 
     def _raise_if_misled(self) -> None:
-        """Raises the interruption's exception if the worker has missed it, after one of its calls was cut short."""
+        """Raises the interruption's exception if the handler has missed it, after one of its calls was cut short."""
         if self._waker is not None and self._waker.has_misled_handler and self._fired is not None:
             raise_in_thread(self._thread, None)
             self._waker.on_raise()
             raise self._fired
 
     def interruption(self) -> BaseException | None:
-        """Returns the exception with which ``enforce`` has interrupted the worker, or None. ``restart`` clears that
+        """Returns the exception with which ``enforce`` has interrupted the handler, or None. ``restart`` clears that
         of a time limit, but not that of a cancellation."""
         return self._cancelled or self._fired
 
@@ -122,25 +122,25 @@ class Slot:
         self._scoreboard.vacate(self._slot)
 
     def enforce(self) -> None:
-        """Raises TimeLimitReached in the worker if it is over its limit, or EventCancelled if its event is cancelled.
-        For a synchronous worker on the main thread, only the signal's handler may call it. For other workers any
-        thread may, and it does not block."""
+        """Raises TimeLimitReached in the handler if it is over its limit, or EventCancelled if its event is
+        cancelled. For a synchronous handler on the main thread, it may be called only on the signal. For other
+        handlers any thread may, and it does not block."""
         with self._lock:
             due = self._due()
             if due is None:
                 return
             _, reason = due
             if reason == CANCELLED:
-                self._fired = self._cancelled = EventCancelled("somebody has cancelled this event")
+                self._fired = self._cancelled = EventCancelled("somebody has cancelled this job")
             elif reason == SHUTDOWN:
-                self._fired = self._cancelled = ShuttingDown("the grace period of the consumer's shutdown is over")
+                self._fired = self._cancelled = ShuttingDown("the grace period of the worker's shutdown is over")
             else:
                 assert self._error is not None
                 self._fired = self._error(f"over its limit of {reason:g} s")
             self.interrupt()
 
     def unblock(self) -> None:
-        """Wakes a worker on the main thread that waits in C, which keeps the signal's handler from running.
+        """Wakes a handler on the main thread that waits in C, where Python cannot react to the signal.
         ``os.system``, sqlite3 and psycopg2 do that. Its database statements are cancelled if the same interruption
         was already pending at the previous call."""
         if self._thread != threading.main_thread().ident:
@@ -176,7 +176,7 @@ class Slot:
             self.statements.cancel_and_wait()
             raise self._fired
         exception_class = type(self._fired) if waker is None else announcing(self._fired, waker.on_raise)
-        # The statements are cancelled last, so that the worker gets our exception instead of the database's.
+        # The statements are cancelled last, so that the handler gets our exception instead of the database's.
         raise_in_thread(self._thread, exception_class)
         self.statements.cancel()
 

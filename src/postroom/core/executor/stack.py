@@ -1,4 +1,4 @@
-"""Formats the stack traces of running workers."""
+"""Formats the stack traces of running handlers."""
 
 import os
 import sys
@@ -18,13 +18,13 @@ _PACKAGE = _OURS.removesuffix(os.path.join("core", "executor"))  # noqa: PTH118
 
 
 def of_thread(thread: int) -> str:
-    """Returns the stack trace of the worker on this thread. Empty if the thread has ended."""
+    """Returns the stack trace of the handler on this thread. Empty if the thread has ended."""
     frame = sys._current_frames().get(thread)
     return "" if frame is None else _text([each for each, _ in traceback.walk_stack(frame)])
 
 
 def of_task(task: "asyncio.Task[Any]") -> str:
-    """Returns the stack trace of the worker in this task, through all coroutines that it awaits."""
+    """Returns the stack trace of the handler in this task, through all coroutines that it awaits."""
     return _text(list(_awaited(task.get_coro()))[::-1])
 
 
@@ -38,7 +38,7 @@ def _awaited(coroutine: Any) -> Iterator[FrameType]:
 
 def _text(frames: list[FrameType]) -> str:
     """Formats frames, given innermost first. The executor's own frames and their callers are left out, and so are
-    Postroom's wrappers around an application's worker."""
+    Postroom's wrappers around an application's handler."""
     inside = list(takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MAX_FRAMES]))[::-1]
-    of_worker = list(dropwhile(lambda frame: frame.f_code.co_filename.startswith(_PACKAGE), inside)) or inside
-    return "".join(traceback.StackSummary.extract((frame, frame.f_lineno) for frame in of_worker).format())
+    of_handler = list(dropwhile(lambda frame: frame.f_code.co_filename.startswith(_PACKAGE), inside)) or inside
+    return "".join(traceback.StackSummary.extract((frame, frame.f_lineno) for frame in of_handler).format())

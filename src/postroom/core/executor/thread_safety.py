@@ -26,8 +26,8 @@ STRAY_CHDIR: Final = (
 
 
 class ProcessIsShared(BaseException):
-    """A worker was about to change the working directory beside other events. It runs again in another process. This
-    is no ``Exception``, so that the worker does not take it for an error of its own."""
+    """A handler was about to change the working directory beside other events. It runs again in another process. This
+    is no ``Exception``, so that the handler does not take it for an error of its own."""
 
 
 def hazards() -> list[str]:
@@ -41,9 +41,9 @@ def hazards() -> list[str]:
 
 
 class WorkingDirectory:
-    """Keeps the workers of these ``queues`` from changing the working directory under other events.
+    """Keeps the handlers of these ``queues`` from changing the working directory under other events.
 
-    ``claim_process`` is called with the worker's queue before the change. It returns whether the worker has the
+    ``claim_process`` is called with the handler's queue before the change. It returns whether the handler has the
     process to itself from then on. If it has not, ``os.chdir`` raises ``ProcessIsShared`` and changes nothing. A
     thread that belongs to no known event is not stopped, and ``warn`` is called instead."""
 

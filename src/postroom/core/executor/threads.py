@@ -1,4 +1,4 @@
-"""Runs the events of synchronous workers on the threads of an executor."""
+"""Runs the events of synchronous handlers on the threads of an executor."""
 
 import threading
 from collections import deque
@@ -32,7 +32,7 @@ class HandlerThread:
 
 
 class ThreadPool:
-    """The threads of an executor, which start on demand. There are at most ``limit`` of them, plus those of workers
+    """The threads of an executor, which start on demand. There are at most ``limit`` of them, plus those of handlers
     that need their own. If ``main`` is given, a queue can ask for it. With a limit of 1 it is the only one."""
 
     def __init__(self, scoreboard: Scoreboard, limit: int | None, main: OwnThread | None) -> None:
@@ -56,7 +56,7 @@ class ThreadPool:
 
     def acquire(self, queue: "QueueThreads", on_main_thread: bool) -> HandlerThread | None:
         """Returns an idle or new thread for the queue. If all are busy, returns None, and ``release`` hands the queue
-        one later. It prefers a thread that last ran this queue, because its worker may have created objects that are
+        one later. It prefers a thread that last ran this queue, because its handler may have created objects that are
         bound to it."""
         if self.main is not None and (on_main_thread or self._limit == 1):
             return self._acquire_main(queue)
@@ -104,8 +104,8 @@ class ThreadPool:
 
 
 class QueueThreads:
-    """Runs the events of one synchronous worker. It takes threads from the pool, and releases them when no event
-    waits. ``own`` is the thread on which the worker has started, if it must consume there. ``clean_up`` is called
+    """Runs the events of one synchronous handler. It takes threads from the pool, and releases them when no event
+    waits. ``own`` is the thread on which the handler has started, if it must consume there. ``clean_up`` is called
     after each event."""
 
     def __init__(
@@ -127,7 +127,7 @@ class QueueThreads:
         return self._active
 
     def put(self, work: Work) -> None:
-        """Queues events to be consumed. For a batch worker they are one batch."""
+        """Queues events to be consumed. For a batch handler they are one batch."""
         with self._pool.lock:
             self._report.slots = work.slots
             if self._report.runner.kind.is_batch:

@@ -1,9 +1,9 @@
-"""Wakes an interrupted worker that waits for a socket or a child process, and ends its children.
+"""Wakes an interrupted handler that waits for a socket or a child process, and ends its children.
 
 Python raises an exception in another thread only when that thread's blocking call returns. A signal does not help,
 because Python repeats the call. So the ``Waker`` makes the call return: it disconnects the socket, or ends the child.
 
-The call must return without an error. Otherwise the worker would enter its ``finally`` block because of that error,
+The call must return without an error. Otherwise the handler would enter its ``finally`` block because of that error,
 and our exception would then abort the cleanup.
 """
 
@@ -32,11 +32,12 @@ from .protocol import SOFT_LIMIT
 log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 0.05
-"""Seconds between the checks of an interrupted worker."""
+"""Seconds between the checks of an interrupted handler."""
 CHILD_GRACE: Final = 0.5
-"""Seconds from SIGTERM to SIGKILL for a worker's children. A shutdown leaves only 2 seconds for the whole cleanup."""
+"""Seconds from SIGTERM to SIGKILL for a handler's children. A shutdown leaves only 2 seconds for the whole
+cleanup."""
 CLEANUP_PATIENCE: Final = 1.0
-"""Seconds in which a worker's cleanup may stop its children in its own way, before its waiting ends them."""
+"""Seconds in which a handler's cleanup may stop its children in its own way, before its waiting ends them."""
 
 _OWN_CONNECTIONS: Final = ("postroom.brokers.", "postroom.core.executor.protocol")
 """The modules whose connections other events need too."""
@@ -44,10 +45,10 @@ _WAITING_MODULES: Final = ("subprocess", "multiprocessing.popen_fork")
 
 
 def start_waker(thread: int, native_id: int, since: float, statements: StatementScope) -> "Waker | None":
-    """Starts to watch a worker in which an exception is about to be raised. Returns None on a system that does not
+    """Starts to watch a handler in which an exception is about to be raised. Returns None on a system that does not
     show what a thread waits for.
 
-    ``thread`` and ``native_id`` identify the worker's thread. ``since`` is the monotonic time at which its previous
+    ``thread`` and ``native_id`` identify the handler's thread. ``since`` is the monotonic time at which its previous
     event ended. Children from before that time are left alone, and so are those that start after the exception.
     """
     if not process_tree.is_visible():
@@ -63,8 +64,8 @@ class Waker:
         self._native_id = native_id
         self._since = process_tree.tick_at(since)
         self._statements = statements
-        # While it is held, the worker cannot get past ``on_raise``, so it neither closes a socket nor starts a child.
-        # It is re-entrant, because a signal's handler may interrupt the thread that holds it.
+        # While it is held, the handler cannot get past ``on_raise``, so it neither closes a socket nor starts a
+        # child. It is re-entrant, because a signal's handler may interrupt the thread that holds it.
         self._lock = threading.RLock()
         self._is_pending = True
         self._is_over = False
@@ -75,26 +76,27 @@ class Waker:
         self._trees: dict[int, set[Process]] = {}
         """Each child of the event with its descendants, by the child's id."""
         self._spared: set[int] = set()
-        """The children that end only if the worker waits for them."""
+        """The children that end only if the handler waits for them."""
         self._ending: set[Process] = set()
-        with suppress(RuntimeError):  # If no thread can start, a blocked worker is killed at its hard limit.
+        with suppress(RuntimeError):  # If no thread can start, a blocked handler is killed at its hard limit.
             threads.start(self._watch, "postroom-waker")
 
     @property
     def has_misled_handler(self) -> bool:
-        """Whether the worker has gone on after a call that was made to return. Python drops an exception that
+        """Whether the handler has gone on after a call that was made to return. Python drops an exception that
         arrives in a finalizer, such as that of a temporary socket."""
         return self._has_cut_call
 
     def expect(self) -> None:
-        """Notes that another exception is on its way to the worker."""
+        """Notes that another exception is on its way to the handler."""
         if not self._is_pending:
             # The time is set first, because the waker's thread reads both without waiting for this one.
             self._changed = time.monotonic()
             self._is_pending = True
 
     def on_raise(self) -> None:
-        """Notes the event's children. The worker's thread calls it as the exception is raised, before any cleanup."""
+        """Notes the event's children. The handler's thread calls it as the exception is raised, before any
+        cleanup."""
         with self._lock:
             if self._is_pending and not self._is_over:
                 self._note_children(_waited_for(self._frames()))
@@ -109,7 +111,7 @@ class Waker:
             self._end([pid for pid in self._trees if pid not in self._spared])
 
     def resume(self) -> None:
-        """Leaves its children to a worker that goes on. Only the descendants of a child that has ended are ended,
+        """Leaves its children to a handler that goes on. Only the descendants of a child that has ended are ended,
         because ``subprocess.run`` kills its child without them."""
         with self._lock:
             self._is_over = True
@@ -131,7 +133,7 @@ class Waker:
                 return
 
     def _check(self) -> set[Process]:
-        """Disconnects what keeps the exception from the worker. Returns the processes that must end for it."""
+        """Disconnects what keeps the exception from the handler. Returns the processes that must end for it."""
         with ExitStack() as after_unlocking, self._lock:
             is_cleaning_up = not self._is_pending and time.monotonic() < self._changed + CLEANUP_PATIENCE
             if self._is_over or is_cleaning_up:
@@ -152,7 +154,7 @@ class Waker:
             return self._ending
 
     def _frames(self) -> list[FrameType]:
-        """Returns the worker's frames, innermost first."""
+        """Returns the handler's frames, innermost first."""
         innermost = sys._current_frames().get(self._thread)
         if innermost is None:
             return []
@@ -175,7 +177,7 @@ class Waker:
                     self._spared.add(child.pid)
 
     def _may_disconnect(self, wait: Wait, frames: list[FrameType]) -> bool:
-        """Returns whether the worker waits for one connection of the application. A database first gets time to
+        """Returns whether the handler waits for one connection of the application. A database first gets time to
         cancel the statement, which would go on after a disconnection."""
         if len(wait.descriptors) != 1 or not _is_connection(wait.descriptors[0]):
             return False
@@ -203,7 +205,7 @@ class Waker:
         after_unlocking.callback(self._discard, ours)
 
     def _discard(self, ours: socket.socket) -> None:
-        """Reads what the worker still sends, until it has got its exception."""
+        """Reads what the handler still sends, until it has got its exception."""
         ours.settimeout(CHECK_INTERVAL)
         deadline = time.monotonic() + MAX_DELAY
         with suppress(OSError):
@@ -221,7 +223,7 @@ class _Checkpoint:
 
 
 def _raise_at_end_of_tls(frames: list[FrameType]) -> None:
-    """Has the exception raised within a TLS socket's ``read``, if the worker waits there. That method turns the end
+    """Has the exception raised within a TLS socket's ``read``, if the handler waits there. That method turns the end
     of the stream from an error into an empty result, without running any instruction that raises ours."""
     if frames and _module(frames[0]) == "ssl":
         connection = frames[0].f_locals.get("self")
@@ -239,7 +241,7 @@ def _is_connection(descriptor: int) -> bool:
 
 def _option(descriptor: int, option: int) -> int | None:
     """Returns an option of a socket, or None if the descriptor is no socket. It does not create a ``socket``, which
-    would apply the default timeout to the worker's connection."""
+    would apply the default timeout to the handler's connection."""
     value = ctypes.c_int()
     size = ctypes.c_uint(ctypes.sizeof(ctypes.c_int))
     failed = ctypes.CDLL(None).getsockopt(
@@ -276,7 +278,7 @@ def _name(descriptor: int) -> str:
 
 
 def _waited_for(frames: list[FrameType]) -> set[int]:
-    """Returns the ids of the processes whose methods, such as ``Popen.communicate``, the worker is in."""
+    """Returns the ids of the processes whose methods, such as ``Popen.communicate``, the handler is in."""
     owners = [frame.f_locals.get("self") for frame in frames if _module(frame) in _WAITING_MODULES]
     return {pid for owner in owners if (pid := getattr(owner, "pid", None)) is not None}
 

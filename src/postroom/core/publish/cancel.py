@@ -27,14 +27,14 @@ from .publish import in_thread, refuse_async
 def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
     """Cancels an event that is delayed or waits for a worker.
 
-    For a worker with ``once=True``, a call without ``running`` or ``connection`` records the id as done, so that no
+    For a handler with ``once=True``, a call without ``running`` or ``connection`` records the id as done, so that no
     event with this id runs for 7 days. It waits for a running event to end, and returns True or False, also in a
     Django transaction. In an open SQLAlchemy session it returns None. On a shared queue, pass the job as ``queue``.
 
     Args:
         queue: A ``Queue``, its name, a job or a flow.
         event_id: The id that the publish has returned.
-        running: Also cancels a running event: ``EventCancelled`` is raised in its worker, and it is not retried.
+        running: Also cancels a running event: ``EventCancelled`` is raised in its handler, and it is not retried.
         connection: The transaction to join, as for ``queue_json_publish``.
 
     Returns:

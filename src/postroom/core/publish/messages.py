@@ -120,7 +120,7 @@ def content_of_stored(route: Route[Any], payload: Any, headers: Headers) -> Cont
 
 
 def tick_headers(assignment: Assignment) -> Headers:
-    """Returns the headers for the events of a worker's schedule, which consumers publish without the application's
+    """Returns the headers for the events of a handler's schedule, which consumers publish without the application's
     code. They have the version, and for a job the keys that its defaults give."""
     route = assignment.route
     headers = _headers_of(route, NO_OPTIONS)
@@ -142,7 +142,7 @@ def _job_of(route: Route[Any], headers: Headers) -> str:
 
 def _with_parent(route: Route[Any], event_id: str | None, headers: Headers) -> Headers:
     """Adds the running event, if any, to the headers as the new event's parent, and returns them. An event that is
-    published again with its own id, as by a worker that retries it itself, keeps its parent."""
+    published again with its own id, as by a handler that retries it itself, keeps its parent."""
     attempt = running.get()
     if attempt is None:
         return headers
@@ -158,7 +158,7 @@ def _with_parent(route: Route[Any], event_id: str | None, headers: Headers) -> H
 def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
     """Adds the event's keys to the headers, and returns them."""
     queue = route.queue
-    # The keys are read from the decoded body, so that they match the payload that the worker will see.
+    # The keys are read from the decoded body, so that they match the payload that the handler will see.
     payload = route.codec.decode(body) if route.keys else None
     has_secrets = route.codec.has_secrets or body.find(encryption.MARKER) >= 0
     if queue.order is not None:

@@ -67,12 +67,12 @@ def queue_json_publish(
         urgent: The event overtakes the queue's waiting events that are not urgent. Not for a queue with ``order_by``.
         priority: -2 to 2. Higher ones start first, but each fifth start goes to lower ones. The default is 0, and
             ``urgent`` is 1. The others need a queue with a key, a limit or ``priorities=True``.
-        timeout: Seconds or a ``timedelta`` that replace the worker's time limit for this event.
-        hard_timeout: The run time after which the worker's process is killed, within a second unless Celery's tasks
+        timeout: Seconds or a ``timedelta`` that replace the handler's time limit for this event.
+        hard_timeout: The run time after which the handler's process is killed, within a second unless Celery's tasks
             run there too. If ``timeout`` is not given, it is the same.
         event_id: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event again
             after PublishUnknown. If jobs share the queue, ``@`` and the job's name are appended. They count towards
-            the length. The id is an idempotency key for ``once=True`` workers and flows; other workers run duplicates
+            the length. The id is an idempotency key for ``once=True`` handlers and flows; others run duplicates
             too.
         name: The kind of event, if the queue has several. Log lines, commands, dead letters, alerts, the dashboard
             and metrics show it. Use a few fixed names of up to 200 characters, without ids or personal data.

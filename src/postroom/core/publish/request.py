@@ -1,4 +1,4 @@
-"""``queue_json_request`` and its async variant, which publish an event and wait for its worker's reply."""
+"""``queue_json_request`` and its async variant, which publish an event and wait for its handler's reply."""
 
 import time
 from collections.abc import Mapping
@@ -34,7 +34,7 @@ def queue_json_request(
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
-    """Publishes one event and returns what its worker's ``consume`` returned, as plain JSON values.
+    """Publishes one event and returns what its handler's ``consume`` returned, as plain JSON values.
 
     The event is published at once, even in a transaction. The other parameters and errors are those of
     ``queue_json_publish``.
@@ -44,7 +44,7 @@ def queue_json_request(
             then never runs.
 
     Raises:
-        RequestFailed: The worker raised an exception. The request is not retried.
+        RequestFailed: The handler raised an exception. The request is not retried.
         NoReply: No reply arrived in time, or the reply was lost. The request may still have run.
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
@@ -148,5 +148,5 @@ def _request(
 def _no_reply(queue: str, message: Message, timeout: float) -> NoReply:
     return NoReply(
         f"no reply within {timeout:g} s to the request {message.id} of queue {queue!r}, which may have run: look "
-        "whether a consumer runs, or give it more time"
+        "whether a worker runs, or give it more time"
     )

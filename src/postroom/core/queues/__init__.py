@@ -1,1 +1,1 @@
-"""Declarations of queues and their workers."""
+"""Declarations of queues and their handlers."""

@@ -1,4 +1,4 @@
-"""``@assign_queue``, which assigns a worker to a queue and validates its options."""
+"""``@assign_queue``, which assigns a handler to a queue and validates its options."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -56,7 +56,7 @@ _BATCH_KINDS = frozenset((HandlerKind.BATCH, HandlerKind.ASYNC_BATCH))
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """The options of ``assign_queue`` that say how a worker is run. A consumer gets them as MessagePack."""
+    """The options of ``assign_queue`` that say how a handler is run. A consumer gets them as MessagePack."""
 
     timeout: float | None = DEFAULT_TIMEOUT
     concurrency: int | None = None
@@ -96,7 +96,7 @@ class Calls(Protocol):
 
 
 class Assignment(Struct, frozen=True):
-    """A worker and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
+    """A handler and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
     queues that a consumer of this one serves too. If jobs share the queue, ``jobs`` has their own assignments.
     ``options`` then covers them all, and ``target`` calls the one that the event names. ``calls`` is set for a job or
     a flow."""
@@ -141,7 +141,7 @@ class Assignment(Struct, frozen=True):
 
     @property
     def where(self) -> str:
-        """The worker's full name, for messages."""
+        """The handler's full name, for messages."""
         return f"{self.target.__module__}.{self.target.__qualname__}"
 
 
@@ -159,23 +159,23 @@ class _OtherOptions(Options, frozen=True, kw_only=True):
 
 
 class AssignQueue(_OtherOptions, frozen=True):
-    """Assigns the decorated worker to a queue. Each queue has one worker.
+    """Assigns the decorated handler to a queue. Each queue has one handler.
 
-    The worker is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async.
+    The handler is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async.
 
     Each option that takes seconds also takes a ``timedelta``.
 
-    A worker class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and
+    A handler class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and
     ``sleep_delay``. The options given here win.
 
     Args:
         queue: A ``Queue`` or a name. If no queue has that name yet, this declares one, and reads the payload type
-            from the worker's annotation.
+            from the handler's annotation.
         timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
-            the worker. If it does not end, its process is killed, by default 8 seconds later.
-        concurrency: How many events one executor runs at once, on threads or, for async workers, as tasks. It is 1 by
-            default, and at most 1,000. A batch worker cannot raise it.
-        processes: How many executors run the worker: 1 by default, and at most 256. In the shared pool of
+            the handler. If it does not end, its process is killed, by default 8 seconds later.
+        concurrency: How many events one executor runs at once, on threads or, for async handlers, as tasks. It is 1
+            by default, and at most 1,000. A batch handler cannot raise it.
+        processes: How many executors run the handler: 1 by default, and at most 256. In the shared pool of
             ``process_queue --processes``, its product with ``concurrency`` is an upper bound, and a queue that
             declares neither may use the whole pool.
         dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.
@@ -188,10 +188,10 @@ class AssignQueue(_OtherOptions, frozen=True):
         recycle_events: The executor is replaced after this many events, including those of other queues. No process
             runs more events of this queue, except to complete a batch.
         recycle_memory: The executor is replaced when it uses this many bytes of memory.
-        once: Deduplicates events by their id, in a database of Django or SQLAlchemy, so that the worker's writes to
+        once: Deduplicates events by their id, in a database of Django or SQLAlchemy, so that the handler's writes to
             that database take effect exactly once.
         using: The alias of Django's database for ``once``, if it is not the default one.
-        keep_results: Seconds for which ``event_status`` knows the worker's result, which must be JSON, or why the
+        keep_results: Seconds for which ``event_status`` knows the handler's result, which must be JSON, or why the
             event was buried. Results are stored in the broker, or with RabbitMQ in the application's database.
         burst: The warning and critical thresholds of ``postroom check queues``, in seconds of estimated drain time,
             for a backlog that is under 5 minutes old.
@@ -203,11 +203,11 @@ class AssignQueue(_OtherOptions, frozen=True):
             of them (up to 1,000), or ``"none"``.
         retry_rules: Overrides the queue's ``max_attempts`` and ``backoff`` for certain exceptions and their
             subclasses. ``{InvalidAddress: RetryRule(max_attempts=1)}`` buries the event at once.
-        enabled: False declares the queue without this worker.
+        enabled: False declares the queue without this handler.
         is_test_queue: Zulip's option. True is refused: use ``enabled`` instead.
 
     Raises:
-        DeclarationError: The worker or an option is invalid, or the queue has a worker already.
+        DeclarationError: The handler or an option is invalid, or the queue has a handler already.
 
     With ``once``, ``consume`` runs in a transaction that first records the event's id, and an event with a known id
     is acknowledged without running. So its writes to *that database*, and its publishes, take effect exactly once,
@@ -215,7 +215,7 @@ class AssignQueue(_OtherOptions, frozen=True):
     requeued dead letters do run. This does not cover emails, files, other databases or calls to other services;
     callbacks after the commit, which run at most once; an event that is published under two ids; or an id that
     returns after more than 7 days. On SQLite the transaction locks the database while ``consume`` runs, and web
-    requests that write can time out, so do slow work in another worker. An async worker can use ``once`` with
+    requests that write can time out, so do slow work in another handler. An async handler can use ``once`` with
     SQLAlchemy, but not with Django, which has no async transactions. Requests are refused.
     """
 
@@ -225,9 +225,11 @@ class AssignQueue(_OtherOptions, frozen=True):
 
     def __post_init__(self) -> None:
         if not isinstance(self.queue, Queue | str):
-            # Mostly the worker itself, under an ``@assign_queue`` without parentheses.
+            # Mostly the handler itself, under an ``@assign_queue`` without parentheses.
             name = getattr(self.queue, "__qualname__", repr(self.queue))
-            why = f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the worker, "
+            why = (
+                f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the handler, "
+            )
             refuse_declaration(DeclarationError(f"{why}with a Queue or the name of one"))
 
     def in_seconds(self) -> Options:
@@ -259,7 +261,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         companions: tuple[str, ...] = (),
         route: Route[Any] | None = None,
     ) -> Assignment:
-        """Validates this declaration for the worker ``target``, and returns its assignment without registering it. A
+        """Validates this declaration for the handler ``target``, and returns its assignment without registering it. A
         queue that is only named is declared. ``route`` is that of a job on a shared queue. Raises
         DeclarationError."""
         kind = _kind(target)
@@ -271,17 +273,17 @@ class AssignQueue(_OtherOptions, frozen=True):
         _check_rules(queue.name, rules)
         if queue.order is not None and kind.is_batch:
             raise DeclarationError(
-                f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
+                f"queue {queue.name!r} has order_by, and a batch handler runs many jobs of a key at once: "
                 "use a Worker, or a function"
             )
         if (queue.has_keys or queue.priorities) and kind.is_batch:
             raise DeclarationError(
                 f"queue {queue.name!r} has a limit, a rate, unique_by, fair_by or priorities, which are for single "
-                "events: use a Worker, or a function"
+                "jobs: use a Worker, or a function"
             )
         if route.unique and self.once:
             raise DeclarationError(
-                f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
+                f"queue {queue.name!r} has unique_by, and once=True skips jobs whose id is known: the skipped one "
                 "could have replaced another that must run. Use one of the two"
             )
         schedule = None if self.every is None else _schedule(queue, self.every, self.missed)
@@ -305,7 +307,7 @@ class AssignHandler(AssignQueue, frozen=True):
         try:
             if self.is_test_queue:
                 raise DeclarationError(
-                    f"queue {name!r}: Postroom has no test queues, because --all runs every worker; instead of"
+                    f"queue {name!r}: Postroom has no test queues, because --all runs every queue; instead of"
                     " is_test_queue, pass enabled= with a setting that is true only in tests"
                 )
             class_attributes.complete(target, name)
@@ -318,7 +320,7 @@ class AssignHandler(AssignQueue, frozen=True):
 
 
 def _with_class_attributes(declare: W) -> W:
-    """Wraps ``AssignHandler``, so that a worker class's attributes supply the options that the caller has left
+    """Wraps ``AssignHandler``, so that a handler class's attributes supply the options that the caller has left
     out."""
 
     @wraps(declare, updated=())
@@ -346,21 +348,21 @@ def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", mi
     if queue.payload not in (Any, Tick) and not has_only_defaults:
         raise DeclarationError(
             f"queue {queue.name!r} carries {name_of(queue.payload)}, and a schedule publishes Tick: give the schedule"
-            " a queue of its own, whose worker publishes here"
+            " a queue of its own, whose handler publishes here"
         )
     if queue.order is not None:
-        raise DeclarationError(f"queue {queue.name!r} has order_by, and the events of a schedule have no key")
+        raise DeclarationError(f"queue {queue.name!r} has order_by, and the jobs of a schedule have no key")
     return schedule
 
 
 def register(assignment: Assignment) -> None:
-    """Makes this the worker of its queue. Raises DeclarationError if the queue has another."""
+    """Makes this the handler of its queue. Raises DeclarationError if the queue has another."""
     name = assignment.queue.name
     assigned = current().registry.assignments
     known = assigned.get(name)
     if known is not None and known.place.conflicts_with(assignment.place):
         raise DeclarationError(
-            f"queue {name!r} has a worker already, {known.where} at {known.place}; "
+            f"queue {name!r} has a handler already, {known.where} at {known.place}; "
             f"{assignment.where} at {assignment.place} cannot be another"
         )
     assigned[name] = assignment
@@ -416,14 +418,14 @@ def _check_arguments(called: Any, *event: None) -> None:
             else "if you need several values, publish a dataclass"
         )
         raise DeclarationError(
-            f"{called.__qualname__}({names}) cannot be a worker, because that is called with one argument, the "
+            f"{called.__qualname__}({names}) cannot be a handler, because that is called with one argument, the "
             f"event's payload; {instead}"
         ) from None
 
 
 def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
-    """Returns the worker's queue, and declares it if only a new name is given. A queue without a payload type gets
-    the worker's. Raises DeclarationError if the payload types of queue and worker differ."""
+    """Returns the handler's queue, and declares it if only a new name is given. A queue without a payload type gets
+    the handler's. Raises DeclarationError if the payload types of queue and handler differ."""
     wanted = _payload_type(target)
     known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
     if known is None or (isinstance(queue, str) and not known.place.conflicts_with(here())):
@@ -487,7 +489,7 @@ def _check(name: str, kind: HandlerKind, options: Options) -> None:
     if options.keep_results is not None and not options.keep_results > 0:
         raise DeclarationError(f"queue {name!r}: keep_results is {options.keep_results} s; give more than 0, or None")
     if kind.is_batch and options.keep_results is not None:
-        raise DeclarationError(f"queue {name!r}: a batch worker returns nothing for keep_results; use a Worker")
+        raise DeclarationError(f"queue {name!r}: a batch handler returns nothing for keep_results; use a Worker")
     if options.timeout is not None and not options.timeout > 0:
         raise DeclarationError(f"queue {name!r}: timeout is {options.timeout} s; give more than 0, or None")
     for option, bounds in (("burst", options.burst), ("steady", options.steady)):
@@ -505,7 +507,7 @@ def _check(name: str, kind: HandlerKind, options: Options) -> None:
             f"queue {name!r}: thread_safe=False runs one job in each process; replace concurrency with processes"
         )
     if kind.is_batch and (options.concurrency or 1) > 1:
-        raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
+        raise DeclarationError(f"queue {name!r}: a batch handler runs one batch at a time; use processes")
     if kind.is_batch and options.prefetch is not None and options.prefetch < options.batch_size:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
     if options.using is not None and not options.once:
@@ -513,7 +515,7 @@ def _check(name: str, kind: HandlerKind, options: Options) -> None:
 
 
 def _check_rules(queue: str, rules: Mapping[type[Exception], RetryRule]) -> None:
-    """Raises DeclarationError if a worker's ``retry_rules`` are invalid."""
+    """Raises DeclarationError if a handler's ``retry_rules`` are invalid."""
     if not isinstance(rules, Mapping):
         raise DeclarationError(
             f"queue {queue!r}: retry_rules is {rules!r}; write {{ValueError: RetryRule(max_attempts=1)}}"
@@ -526,7 +528,7 @@ def _check_rules(queue: str, rules: Mapping[type[Exception], RetryRule]) -> None
             )
         if rule.drop and (rule.max_attempts, rule.backoff) != (None, None):
             raise DeclarationError(
-                f"queue {queue!r}: an event is dropped after {kind.__name__}, so leave out max_attempts and backoff"
+                f"queue {queue!r}: a job is dropped after {kind.__name__}, so leave out max_attempts and backoff"
             )
         expect(queue, f"max_attempts after {kind.__name__}", rule.max_attempts, int | None, "a whole number", least=1)
         expect(queue, f"backoff after {kind.__name__}", rule.backoff, int | float | None, "seconds, such as 5")

@@ -16,7 +16,7 @@ _named: Final[WeakSet[type]] = WeakSet()  # the classes whose ``queue_name`` is 
 
 
 def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the options of ``assign_queue`` that a worker class sets by attributes, unless they are ``given``.
+    """Returns the options of ``assign_queue`` that a handler class sets by attributes, unless they are ``given``.
 
     A class may have such an attribute for its own purposes. So an attribute is skipped, with a warning, if its value
     would be refused, or if it sets a time and the class's own methods use it."""
@@ -75,25 +75,27 @@ def _names_in(code: CodeType) -> Iterator[str]:
 
 
 def complete(target: Any, queue: str) -> None:
-    """Gives a worker class ``queue_name``, ``worker_num`` and ``threaded``, unless it has its own."""
+    """Gives a handler class ``queue_name``, ``worker_num`` and ``threaded``, unless it has its own."""
     if not inspect.isclass(target):
         return
-    worker: Any = target
+    handler_class: Any = target
     if not hasattr(target, "queue_name") or _has_our_name(target):
-        worker.queue_name = queue
+        handler_class.queue_name = queue
         _named.add(target)
     if not hasattr(target, "worker_num"):
         number = os.environ.get(WORKER_NUM, "")
-        worker.worker_num = int(number) if number.isdecimal() else None
+        handler_class.worker_num = int(number) if number.isdecimal() else None
     if not hasattr(target, "threaded"):
-        worker.threaded = False  # in Zulip it means that the worker has no process of its own and no time limit
+        handler_class.threaded = (
+            False  # in Zulip it means that the handler has no process of its own and no time limit
+        )
 
 
-def name_instance(worker: object, queue: str) -> None:
+def name_instance(instance: object, queue: str) -> None:
     """Sets ``queue_name`` on a new instance, unless the application has set its own. The class's value is not enough,
     because a class may be assigned to several queues."""
-    if _has_our_name(type(worker)):
-        vars(worker).setdefault("queue_name", queue)
+    if _has_our_name(type(instance)):
+        vars(instance).setdefault("queue_name", queue)
 
 
 def _has_our_name(target: type) -> bool:

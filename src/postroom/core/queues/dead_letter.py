@@ -30,9 +30,9 @@ class DeadLetter(Letter, frozen=True):
         body: The payload as it was published.
         headers: The publisher's own headers.
         reason: Why it is a dead letter, as a sentence.
-        traceback: Empty unless the worker raised an exception.
+        traceback: Empty unless the handler raised an exception.
         attempts: How many attempts failed.
-        crashes: How many attempts ended the worker's process.
+        crashes: How many attempts ended the handler's process.
         host: Where it became a dead letter.
         published: When it was published.
         first_failed: When it first failed.
@@ -60,7 +60,7 @@ F = TypeVar("F", bound=OnBuried)
 
 def on_buried(function: F) -> F:
     """Registers a function that is called when a consumer makes an event of any queue a dead letter. Declare it where
-    the workers are declared.
+    the handlers are declared.
 
     It runs in a separate process, and the dead letter waits up to 10 seconds for it. If the consumer is killed
     meanwhile, the event runs again. The function may run twice for an event, so make it idempotent. What it raises is

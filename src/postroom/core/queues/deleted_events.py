@@ -25,7 +25,7 @@ MAX_REPORTED_BYTES: Final = 200_000_000
 
 
 def extension_names(queue: str) -> tuple[str, ...]:
-    """Returns the built-in extensions that may keep state for the queue's events. Its worker may be unknown here."""
+    """Returns the built-in extensions that may keep state for the queue's events. Its handler may be unknown here."""
     assignment = registry.find_assignment(queue)
     return current().extensions.stateful + (() if assignment is None else assignment.extensions)
 
@@ -56,9 +56,7 @@ class DeletedEvents:
 
     def __exit__(self, *_: object) -> None:
         if not self._has_room():
-            log.warning(
-                "%s: only the first %d deleted events are recorded as cancelled", self._queue, len(self.events)
-            )
+            log.warning("%s: only the first %d deleted jobs are recorded as cancelled", self._queue, len(self.events))
         report_cancelled(self._broker, self._queue, list(self.events.values()), Cause.DELETED, self._reason)
 
 

@@ -1,4 +1,4 @@
-"""Works out how long the declared workers need to finish their events at a shutdown."""
+"""Works out how long the declared handlers need to finish their events at a shutdown."""
 
 from postroom.base.settings import MAX_GRACE
 from postroom.core.runtime.runtime import current

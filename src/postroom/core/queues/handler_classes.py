@@ -1,4 +1,4 @@
-"""The base classes of workers. A plain or async function can be a worker too."""
+"""The base classes of handlers. A plain or async function can be a handler too."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
@@ -14,7 +14,7 @@ def _worker_num(threaded: bool = False, disable_timeout: bool = False, worker_nu
 
 
 class _HandlerClass(ABC, Generic[P]):
-    """The base of worker classes. Each executor creates one instance.
+    """The base of handler classes. Each executor creates one instance.
 
     If ``consume`` or ``consume_batch`` is async, ``start`` and ``stop`` may be too, and all run on the event loop."""
 
@@ -23,7 +23,7 @@ class _HandlerClass(ABC, Generic[P]):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Accepts the arguments of Zulip's base class: ``threaded``, ``disable_timeout`` and ``worker_num``. If a
-        later base class of the worker has an ``__init__``, that gets the arguments instead."""
+        later base class of the handler has an ``__init__``, that gets the arguments instead."""
         if super(_HandlerClass, type(self)).__init__ is not object.__init__:
             super().__init__(*args, **kwargs)
         elif (number := _worker_num(*args, **kwargs)) is not None:  # None would hide the value of --worker_num
@@ -35,7 +35,7 @@ class _HandlerClass(ABC, Generic[P]):
         return None
 
     def stop(self) -> Awaitable[None] | None:
-        """Closes the worker's resources. Called when the executor stops normally, but not when it is killed."""
+        """Closes the handler's resources. Called when the executor stops normally, but not when it is killed."""
         return None
 
 
@@ -48,7 +48,7 @@ class Worker(_HandlerClass[P]):
     event loop.
 
     Attributes:
-        queue_name: The name of the worker's queue.
+        queue_name: The name of the handler's queue.
     """
 
     @abstractmethod

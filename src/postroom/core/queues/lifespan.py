@@ -2,8 +2,8 @@
 
 Lifespans start in the order of their declaration, in each executor and in the process that calls ``on_buried``. If
 one fails to start, a reload or ``--until-empty`` fails. If one ends early, as when a task of its task group fails,
-its executor is replaced. The cleanup must finish within ``--grace``. A worker that is not async may read the state of
-an async lifespan, but cannot use its async clients.
+its executor is replaced. The cleanup must finish within ``--grace``. A handler that is not async may read the state
+of an async lifespan, but cannot use its async clients.
 """
 
 import inspect
@@ -30,7 +30,7 @@ START_TIMEOUT = 60.0
 
 
 class Lifespan(Generic[T]):
-    """A declared lifespan. Workers read what it has yielded from ``state``."""
+    """A declared lifespan. Handlers read what it has yielded from ``state``."""
 
     def __init__(self, name: str, create: Callable[[], Any], is_async: bool, timeout: float) -> None:
         self.name = name
@@ -105,7 +105,7 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
     Args:
         source: A plain or async generator function without arguments that yields once, a function that returns an
             async context manager, or an ASGI application, whose own lifespan is then used. An async one runs on the
-            event loop of the async workers, and a plain one on the main thread.
+            event loop of the async handlers, and a plain one on the main thread.
         timeout: If the start takes longer than this, or raises, the process takes no events and is started
             again.
 

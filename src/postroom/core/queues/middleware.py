@@ -32,13 +32,13 @@ F = TypeVar("F", bound=AroundConsume | AsyncAroundConsume)
 
 
 def around_consume(function: F) -> F:
-    """Registers middleware that runs around each attempt of a worker in this process, or once around a batch.
+    """Registers middleware that runs around each attempt of a handler in this process, or once around a batch.
 
-    What the worker raises, including signals such as ``Retry``, is raised at the ``yield``. The middleware that is
+    What the handler raises, including signals such as ``Retry``, is raised at the ``yield``. The middleware that is
     registered first is the outermost.
 
-    An async generator runs on the event loop of the async workers, also around a worker that is not async, which then
-    sees the context variables that it has set.
+    An async generator runs on the event loop of the async handlers, also around a handler that is not async, which
+    then sees the context variables that it has set.
 
     Args:
         function: A generator function that takes the queue's name and a tuple of ``Event``, and yields once.
@@ -71,14 +71,14 @@ def around_publish(function: AroundPublish) -> AroundPublish:
 
 
 class ConsumeMiddleware(Extension):
-    """Wraps every worker in a generator function."""
+    """Wraps every handler in a generator function."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._enter = managers_of(function, "around_consume")
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the handler inside the generator function. If the function swallows an exception, the attempt of a
-        synchronous worker still fails, but that of an async worker succeeds."""
+        synchronous handler still fails, but that of an async handler succeeds."""
         enter = self._enter
 
         def surrounded(attempt: Attempt) -> Any:
@@ -100,7 +100,7 @@ class ConsumeMiddleware(Extension):
 class _AsyncConsumeMiddleware(ConsumeMiddleware):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the handler inside the async generator. If that swallows an exception, the attempt still fails. A
-        synchronous worker stays on its thread, and sees the context variables that the generator has set."""
+        synchronous handler stays on its thread, and sees the context variables that the generator has set."""
         from postroom.core.runtime.handler_loop import OnLoop  # a process that only publishes does not need it
 
         enter = self._enter

@@ -12,7 +12,7 @@ _IN_EVERY_PROJECT: Final = {"postroom", "__main__", "sitecustomize", "usercustom
 
 
 def packages() -> list[str]:
-    """Returns the application's top-level packages and modules that this process has imported: those of its workers,
+    """Returns the application's top-level packages and modules that this process has imported: those of its handlers,
     and all that are not installed libraries. Empty if there are too many to compare.
 
     The processes of one project share some of these names, on all machines and across deploys. Two projects usually

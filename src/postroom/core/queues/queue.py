@@ -2,7 +2,7 @@
 
 With ``unique_by``, an event with a delay is compared when it is due. Events with ``expires`` and steps of flows
 always run. A rate starts afresh when the queue's options change, after a purge, and after
-a crash or failover of PostgreSQL. Batch workers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
+a crash or failover of PostgreSQL. Batch handlers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
 """
 
 import re
@@ -186,7 +186,7 @@ class Route(Generic[P]):
             )
         if self.version > 1 and self.upgrade is None:
             raise DeclarationError(
-                f"queue {name!r} is at version {self.version}: give upgrade=, which turns older events into it"
+                f"queue {name!r} is at version {self.version}: give upgrade=, which turns older jobs into it"
             )
 
     def _set_uniqueness(
@@ -237,7 +237,7 @@ class Queue(Route[P]):
         name: Up to 100 ASCII letters, digits, ``_``, ``.`` and ``-``. It must not begin with ``.`` or ``-``, or end
             in ``.dead`` or ``.stream``.
         payload: A dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON type. The default is the
-            type in the worker's annotation, or else any JSON.
+            type in the handler's annotation, or else any JSON.
         max_attempts: An event becomes a dead letter after this many failed attempts, including crashes.
         backoff: The longest delay before the first retry, as seconds or a ``timedelta``. It doubles with each retry,
             up to an hour. The actual delay is random, between 0 and this maximum.

@@ -1,4 +1,4 @@
-"""Looks up the declared queues and their workers."""
+"""Looks up the declared queues and their handlers."""
 
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ def find_queue(name: QueueLike) -> Queue[Any]:
 
 def find_route(name: QueueLike) -> Route[Any]:
     """Returns the route of a job or a flow, of a queue, or of either by its name. If the name is unknown, the
-    application's workers are imported first, because they may declare it. Raises UnknownQueue, which names the
+    application's handlers are imported first, because they may declare it. Raises UnknownQueue, which names the
     closest match."""
     if isinstance(name, Route):
         return name
@@ -51,13 +51,13 @@ def _of_shared_job(name: str) -> Route[Any] | None:
 
 
 def find_calls(route: Route[Any]) -> Calls | None:
-    """Returns the definition of the job or the flow that has this route, or None for another worker's queue."""
+    """Returns the definition of the job or the flow that has this route, or None for another handler's queue."""
     assignment = current().registry.assignments.get(route.name)
     return None if assignment is None else assignment.jobs.get(route.job, assignment).calls
 
 
 def find_assignment(queue: str) -> Assignment | None:
-    """Returns the assignment of this queue's worker, or None. If none is known, the application's workers are
+    """Returns the assignment of this queue's handler, or None. If none is known, the application's handlers are
     imported first."""
     registry = current().registry
     if queue not in registry.assignments:
@@ -77,5 +77,5 @@ def has_jobs() -> bool:
 
 
 def assignments() -> dict[str, Assignment]:
-    """Returns the assignments of the workers that are imported already, keyed and sorted by their queue's name."""
+    """Returns the assignments of the handlers that are imported already, keyed and sorted by their queue's name."""
     return dict(sorted(current().registry.assignments.items()))

@@ -1,5 +1,5 @@
 """Says what a queue is for. The declaration decides, and the name only for a queue that this process has not
-declared, as in a command that runs without the application. These functions import no workers."""
+declared, as in a command that runs without the application. These functions import no handlers."""
 
 from collections.abc import Container
 

@@ -28,7 +28,7 @@ def warning(current: Settings) -> str:
             )
             return (
                 f"THIS MAY BE THE WRONG BROKER: this process uses the default, {current.broker}, because the call "
-                f"of configure in {file}, line {line}, has not run. Events that are published to the broker named "
+                f"of configure in {file}, line {line}, has not run. Jobs that are enqueued in the broker named "
                 f"there will not arrive here. {advice} configure in a module that --app imports, or set "
                 "POSTROOM_BROKER"
             )

@@ -140,12 +140,12 @@ class Attempts:
         failures = self._failed.get(place, (0, 0.0))[0] + 1
         self._failed[place] = failures, monotonic() + outbox_delay(failures, random.random())
         if failures == 1:
-            log.warning("outbox %s: the events for %s are waiting: %s", place[0], place[1] or "any queue", error)
+            log.warning("outbox %s: the jobs for %s are waiting: %s", place[0], place[1] or "any queue", error)
 
     def succeeded(self, place: OutboxQueue) -> None:
         """Resets the queue's failures, and logs its recovery if it had any."""
         if self.forget(place):
-            log.info("outbox %s: the events for %s are being published again", place[0], place[1] or "any queue")
+            log.info("outbox %s: the jobs for %s are reaching the broker again", place[0], place[1] or "any queue")
 
     def forget(self, place: OutboxQueue) -> bool:
         """Resets the queue's failures. Returns whether it had any."""

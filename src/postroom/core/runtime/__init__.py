@@ -2,9 +2,9 @@
 
 - ``runtime``: the ``Runtime``, and functions that ask the current one, such as ``broker()`` and ``settings()``.
 - ``configuration``: where settings come from, and which source wins.
-- ``registry``: the declared queues and workers.
+- ``registry``: the declared queues and handlers.
 - ``extension``: the hooks through which every feature, and the application's middleware, reaches the core.
 - ``extensions``: which extensions a process has, and when a built-in one is loaded.
-- ``attempt``: one run of a worker, as extensions and ``current_event()`` see it.
+- ``attempt``: one run of a handler, as extensions and ``current_event()`` see it.
 - ``database``: what Postroom needs from the application's database.
 """

@@ -16,7 +16,7 @@ from postroom.base.wire.steps import StepReport
 
 
 class BufferedOutput(Protocol):
-    """What a worker has passed to ``write_output``. It is flushed before the result, and closed after a failure."""
+    """What a handler has passed to ``write_output``. It is flushed before the result, and closed after a failure."""
 
     @property
     def is_flushed(self) -> bool: ...
@@ -26,13 +26,13 @@ class BufferedOutput(Protocol):
 
 
 class Attempt(Struct, eq=False):
-    """One call of a worker, with one event or with a batch.
+    """One call of a handler, with one event or with a batch.
 
-    ``messages`` are the events as the broker stores them, with Postroom's own headers. ``payload`` is the worker's
-    argument: a list for a batch worker. ``clock`` returns seconds since the epoch, and runs ahead in tests.
-    ``restart_time_limit`` gives the worker its whole time limit again, or so many seconds (see ``restart`` in
+    ``messages`` are the events as the broker stores them, with Postroom's own headers. ``payload`` is the handler's
+    argument: a list for a batch handler. ``clock`` returns seconds since the epoch, and runs ahead in tests.
+    ``restart_time_limit`` gives the handler its whole time limit again, or so many seconds (see ``restart`` in
     ``executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
-    ``interruption`` returns the TimeLimitReached or EventCancelled for which an async worker's task was cancelled.
+    ``interruption`` returns the TimeLimitReached or EventCancelled for which an async handler's task was cancelled.
 
     An extension may set four fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
     longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
@@ -78,10 +78,10 @@ queues_by_code: WeakKeyDictionary[CodeType, str] = WeakKeyDictionary()
 
 
 def current_attempt() -> Attempt:
-    """Returns the running attempt. Raises LookupError outside a worker."""
+    """Returns the running attempt. Raises LookupError outside a handler."""
     attempt = running.get()
     if attempt is None:
-        raise LookupError("no worker is running here")
+        raise LookupError("no job is running here")
     return attempt
 
 

@@ -378,7 +378,7 @@ class Configuration:
             file = Path(base, in_namespace(url, namespace).removeprefix("sqlite:///"))
             if file.exists():
                 warnings.warn(
-                    f"The white space after the broker's URL is ignored, but events may still wait in {str(file)!r}."
+                    f"The white space after the broker's URL is ignored, but jobs may still wait in {str(file)!r}."
                     " Stop the processes that use this file, rename it and its -wal file to old.db and old.db-wal,"
                     " and run: postroom move --from sqlite:///old.db",
                     stacklevel=1,

@@ -108,7 +108,7 @@ class ApplicationDatabase(Protocol):
         """Returns an async context manager that does for a step of an async flow what ``around_step`` does."""
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
-        """Calls a blocking function from an async worker, on a thread where it may use the databases."""
+        """Calls a blocking function from an async handler, on a thread where it may use the databases."""
 
     def open_transactions(self) -> int:
         """Returns how many transactions are open on this thread, whether nested or on several databases."""
@@ -136,7 +136,7 @@ class ApplicationDatabase(Protocol):
 
     def bridge(self, what: str) -> Bridge:
         """Returns the ``Bridge`` with which async code uses the inbox and the results. Raises DeclarationError if
-        ``what``, the name of an async worker or step, can have no transaction."""
+        ``what``, the name of an async handler or step, can have no transaction."""
 
     def results(self, using: str | None) -> ResultsTable:
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""
@@ -158,7 +158,7 @@ class TestRelay(Protocol):
         """Publishes what the test has committed, and acts as if the transaction of Django's TestCase had too."""
 
     def run_handlers(self) -> None:
-        """Drains the test's queues for a caller that waits for a result. It raises no exception of a worker."""
+        """Drains the test's queues for a caller that waits for a result. It raises no exception of a handler."""
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function from an async test, on a thread where it may call ``run_handlers``."""

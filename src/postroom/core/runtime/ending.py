@@ -13,8 +13,8 @@ from postroom.brokers.base import Broker
 class Cause(Enum):
     """Why an event has ended. The cause also says where ``on_ended`` is called::
 
-    in the worker's executor           DROPPED, EXPIRED, ANSWERED, INTERRUPTED
-    in a process that runs no worker   BURIED, CRASHED, STOPPED, REPLACED, ABORTED
+    in the handler's executor           DROPPED, EXPIRED, ANSWERED, INTERRUPTED
+    in a process that runs no handler   BURIED, CRASHED, STOPPED, REPLACED, ABORTED
     in the process that cancels        DELETED, MARKED
     """
 
@@ -23,15 +23,15 @@ class Cause(Enum):
     ANSWERED = auto()
     """It is a request, and its error is the reply."""
     INTERRUPTED = auto()
-    """``EventCancelled`` was raised in its worker. It may still become a dead letter."""
+    """``EventCancelled`` was raised in its handler. It may still become a dead letter."""
     BURIED = auto()
     CRASHED = auto()
     """It becomes a dead letter, because it has just killed its executor."""
     STOPPED = auto()
-    """It was cancelled without its worker's knowledge, and becomes a dead letter."""
+    """It was cancelled without its handler's knowledge, and becomes a dead letter."""
     REPLACED = auto()
     ABORTED = auto()
-    """A consumer has cancelled it without its worker's knowledge."""
+    """A consumer has cancelled it without its handler's knowledge."""
     DELETED = auto()
     MARKED = auto()
     """It will not run if it still waits, which the broker cannot tell. It may have ended before."""
@@ -78,7 +78,7 @@ class Interest(Enum):
     DEAD_LETTERS = auto()
     """It observes all dead letters in the same way."""
     UNSEEN = auto()
-    """It stores endings like ``ALL``, but the worker stores those that it sees: see
+    """It stores endings like ``ALL``, but the handler stores those that it sees: see
     ``QueuePolicy.records_starts``."""
     ALL = auto()
     """It stores every ending for somebody who waits. If that fails in a consumer, the event stays in its queue, and

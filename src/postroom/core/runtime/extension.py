@@ -4,13 +4,13 @@ An extension overrides the hooks that it needs, and the core calls no others. On
 
     around_delivery
     ├── admit                       before the payload is decoded
-    ├── wrap                        the composed handlers, and within them the worker
-    │   └── around_thread           if an async worker hands a call to a thread
-    ├── on_result                   if somebody waits for what the worker has returned
+    ├── wrap                        the extensions' wrappers, and within them the handler
+    │   └── around_thread           if an async handler hands a call to a thread
+    ├── on_result                   if somebody waits for what the handler has returned
     ├── on_failure                  if any of the above has raised
     └── on_ended                    if the event is dropped because of that
 
-    around_burial                   later, in a process that runs no workers
+    around_burial                   later, in a process that runs no handlers
     └── on_ended
 
 Where several extensions surround something, the first one is the outermost. ``extensions`` defines their order.
@@ -44,7 +44,7 @@ Chore = Callable[[], Batches]
 """A piece of housekeeping."""
 
 Handler = Callable[[Attempt], Any]
-"""Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""
+"""Runs an attempt and returns the handler's result. It is a coroutine function if the handler is async."""
 
 
 class CancelRequest(Struct, frozen=True):
@@ -97,21 +97,21 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """A shutdown waits for the running events however long they take, unless the command gives a grace period."""
     records_starts: bool = False
     """The broker records each start. An event that may have started, and has no outcome, always gets the header
-    ``CRASHES``, so that its worker can decide whether to run it again. It is never quarantined. An event that
-    is cancelled or buried, and not by its worker's own ``Drop`` or ``Bury``, is passed to ``on_ended`` first."""
+    ``CRASHES``, so that its handler can decide whether to run it again. It is never quarantined. An event that
+    is cancelled or buried, and not by its handler's own ``Drop`` or ``Bury``, is passed to ``on_ended`` first."""
     handles_last_crash: bool = False
-    """An event that a crash would bury is delivered once more, with the header ``EXHAUSTED``, so that its worker can
+    """An event that a crash would bury is delivered once more, with the header ``EXHAUSTED``, so that its handler can
     handle the failure. It is buried if that delivery crashes too."""
     start_intervals: dict[str, float] = {}
     """The seconds between two starts in one consumer, by the events' name. It needs ``records_starts``."""
     sets_time_limits: bool = False
-    """The worker sets each event's time limit, so an event may have one although the queue has no ``timeout``."""
+    """The handler sets each event's time limit, so an event may have one although the queue has no ``timeout``."""
     logs_failures: bool = False
     """The extension reports failures to the application's log itself, so the consumer does not forward its own."""
     sibling_prefix: str = ""
     """Publishers may create any queue whose name begins with this, and the consumer warns if nobody serves one."""
     decodes_on_loop: bool = False
-    """Decoding an event runs none of the application's validators or upgrades, which could block. An async worker
+    """Decoding an event runs none of the application's validators or upgrades, which could block. An async handler
     therefore opens an event that has an extension's header on the event loop, with ``Extension.admit_async``."""
 
 
@@ -139,14 +139,14 @@ class Extension:
         """Wraps a cancellation that needs more than the deletion of the event, which is what ``proceed`` does."""
         return proceed()
 
-    # In a process that runs workers
+    # In a process that runs handlers
 
     def on_startup(self, startup: "Startup", flags: "PoolFlags") -> None:
         """Prepares a process that has imported the application for a consumer, before its queues and their options
         are read. It may change ``startup``."""
 
     def declare(self, queue: str) -> None:
-        """Assigns a worker to a queue that the command names and that has none, if it belongs to this extension."""
+        """Assigns a handler to a queue that the command names and that has none, if it belongs to this extension."""
 
     def policy(self, queue: str) -> QueuePolicy | None:
         """Returns how a consumer runs the queue, if it belongs to this extension and is not run like any other."""
@@ -162,20 +162,20 @@ class Extension:
 
     def on_consumer(self, moment: ConsumerMoment) -> None:
         """Reacts to the consumer being ready, stopping or stopped. It is called once for each moment, in the main
-        process if there is one, and otherwise in a process that runs no workers."""
+        process if there is one, and otherwise in a process that runs no handlers."""
 
     def check(self, queue: str) -> None:
-        """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""
+        """Raises DeclarationError if the queue's handler cannot run in this application. Called after the import."""
 
     def before_fork(self) -> None:
         """Closes the connections that the application's import has opened, so that executors can be forked."""
 
     def around_start(self) -> AbstractContextManager[object]:
-        """Returns a context manager that surrounds the start of a worker class or a lifespan, and again its stop."""
+        """Returns a context manager that surrounds the start of a handler class or a lifespan, and again its stop."""
         return nullcontext()
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Returns the handler that runs in the place of ``handler``. Called when the queue's worker starts. An
+        """Returns the wrapper that runs in the place of ``handler``. Called when the queue's handler starts. An
         extension for all queues is called again if another one is added later."""
         return handler
 
@@ -193,7 +193,7 @@ class Extension:
         return False
 
     def admit(self, queue: str, message: Message) -> None:
-        """Inspects an event before it is decoded. An exception fails the event as if its worker had raised it."""
+        """Inspects an event before it is decoded. An exception fails the event as if its handler had raised it."""
 
     async def admit_async(self, queue: str, message: Message) -> None:
         """Calls ``admit`` on a thread, for a queue with ``decodes_on_loop``. Override it beside ``admit`` if the
@@ -203,10 +203,10 @@ class Extension:
         await asyncio.to_thread(self.admit, queue, message)
 
     def on_result(self, attempt: Attempt, result: Any) -> None:
-        """Receives what the worker has returned for an event whose result somebody waits for."""
+        """Receives what the handler has returned for an event whose result somebody waits for."""
 
     async def on_result_async(self, attempt: Attempt, result: Any) -> None:
-        """Calls ``on_result`` on a thread, for an async worker. Override it beside ``on_result`` if the usual case
+        """Calls ``on_result`` on a thread, for an async handler. Override it beside ``on_result`` if the usual case
         needs no thread."""
         import asyncio
 
@@ -217,11 +217,11 @@ class Extension:
         it may raise Retry, which then becomes the outcome."""
 
     def maintain(self, queue: str) -> None:
-        """Does periodic work for a queue. Called about once a second, on a thread that runs no worker."""
+        """Does periodic work for a queue. Called about once a second, on a thread that runs no handler."""
 
     def cleanups(self, broker: Broker) -> Iterable[tuple[str, Chore]]:
         """Returns the chores that delete this extension's expired data, each with a description for the log. One
-        executor of each consumer runs them about once a minute, on a thread that runs no worker."""
+        executor of each consumer runs them about once a minute, on a thread that runs no handler."""
         return ()
 
     # When an event ends without a result
@@ -234,7 +234,7 @@ class Extension:
         """Reacts to the end of an event, whoever has ended it. It may be called twice for one event."""
 
     def around_burial(self) -> AbstractContextManager[object]:
-        """Returns a context manager that surrounds ``on_ended`` in a consumer's process that runs no workers."""
+        """Returns a context manager that surrounds ``on_ended`` in a consumer's process that runs no handlers."""
         return nullcontext()
 
     # In commands

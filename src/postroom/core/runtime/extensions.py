@@ -15,11 +15,12 @@ from .extension import Extension, QueuePolicy
 class Builtin(Struct, frozen=True):
     """A built-in extension. ``path`` is its module and class, separated by a colon.
 
-    It applies to a worker whose declaration asks for ``name``, and to any event that has ``header``. With ``module``,
-    it applies to everything once the application has imported that module. ``stores_state``: it may keep state for
-    an event outside the queue, so it takes part in every cancellation and erasure, whatever the worker is. ``app`` is
-    a short name for ``module`` in the setting of that name. ``cleans``: every consumer runs its ``cleanups``.
-    Every process that publishes to ``queue`` calls its ``on_published`` and ``on_written``, even a relay.
+    It applies to a handler whose declaration asks for ``name``, and to any event that has ``header``. With
+    ``module``, it applies to everything once the application has imported that module. ``stores_state``: it may keep
+    state for an event outside the queue, so it takes part in every cancellation and erasure, whatever the handler is.
+    ``app`` is a short name for ``module`` in the setting of that name. ``cleans``: every consumer runs its
+    ``cleanups``. Every process that publishes to ``queue`` calls its ``on_published`` and ``on_written``, even a
+    relay.
     """
 
     name: str
@@ -63,7 +64,7 @@ class Extensions:
         self._counted = 0, 0  # how many modules were imported, and how many of them trigger an extension
 
     def install(self, extension: Extension, outermost: bool = False) -> None:
-        """Adds an extension for all queues. For a worker that has started, it applies from the next event on."""
+        """Adds an extension for all queues. For a handler that has started, it applies from the next event on."""
         self.installed.insert(0 if outermost else len(self.installed), extension)
 
     def load_integrations(self) -> None:
@@ -86,7 +87,7 @@ class Extensions:
         self, hook: Callable[..., Any], names: Collection[str] = (), headers: Container[str | None] = ()
     ) -> list[Extension]:
         """Returns the extensions that override ``hook``, which is a method of ``Extension``. ``names`` are the
-        built-in ones that the queue's worker asks for, and ``headers`` are those of the event."""
+        built-in ones that the queue's handler asks for, and ``headers`` are those of the event."""
         if not (names or headers or self.installed) and sys.modules.keys().isdisjoint(self._by_module):
             return []  # the usual case of a publish
         found = [self._load(each) for module, each in self._by_module.items() if module in sys.modules]
@@ -112,7 +113,7 @@ class Extensions:
 
     def policy(self, queue: str, names: Collection[str]) -> QueuePolicy:
         """Returns the queue's policy from the first extension that has one for it, or else the default. ``names``
-        are the built-in extensions that the queue's worker asks for."""
+        are the built-in extensions that the queue's handler asks for."""
         policies = (each.policy(queue) for each in self.select(Extension.policy, names))
         return next(filter(None, policies), QueuePolicy())
 

@@ -20,9 +20,9 @@ WAKE_INTERVAL: Final = 0.05
 """Seconds after which a waiting thread wakes up, because a time limit can interrupt it only then."""
 
 current_loop: ContextVar["HandlerLoop"] = ContextVar("postroom_loop")
-"""It is set wherever workers, lifespans and functions of ``on_buried`` run."""
+"""It is set wherever handlers, lifespans and functions of ``on_buried`` run."""
 awaiting: ContextVar["asyncio.AbstractEventLoop | None"] = ContextVar("postroom_awaiting", default=None)
-"""The loop of the task that awaits ``adrain`` or a request. In a test, async workers run there."""
+"""The loop of the task that awaits ``adrain`` or a request. In a test, async handlers run there."""
 
 
 @contextmanager
@@ -38,7 +38,7 @@ def awaited_here() -> Iterator[None]:
 
 
 class HandlerLoop:
-    """The one event loop of all async workers, middleware and lifespans in a process. It is ``running``, which
+    """The one event loop of all async handlers, middleware and lifespans in a process. It is ``running``, which
     another thread runs, or else a new one that gets a thread when it is first used."""
 
     def __init__(self, running: "asyncio.AbstractEventLoop | None" = None) -> None:
@@ -51,7 +51,7 @@ class HandlerLoop:
     @property
     def loop(self) -> "asyncio.AbstractEventLoop":
         if self._loop is None:
-            import asyncio  # a process with only synchronous workers does not need it
+            import asyncio  # a process with only synchronous handlers does not need it
 
             from .loop_threads import LoopThreads
 
@@ -69,7 +69,7 @@ class HandlerLoop:
 
     def _run(self) -> None:
         while not self._over:
-            # A worker may stop the loop, and sys.exit in a task that it started ends it. The other events go on.
+            # A handler may stop the loop, and sys.exit in a task that it started ends it. The other events go on.
             with suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_forever()
 
@@ -120,7 +120,7 @@ class HandlerLoop:
         future.add_done_callback(lambda _: done.open())
         while not done.wait(WAKE_INTERVAL):
             if self._loop is not None and self._loop.is_closed():
-                raise PostroomError("the event loop of the workers was closed while one of them was running")
+                raise PostroomError("the worker's event loop was closed while a job was running")
 
     def close(self) -> None:
         """Ends the loop if it has a thread of its own. Tasks that the application has left behind are abandoned."""
@@ -132,7 +132,7 @@ class HandlerLoop:
 
 
 def await_on_loop(awaitable: Awaitable[T]) -> T:
-    """Awaits something on the workers' loop, from a synchronous worker. If the wait is interrupted, as by a time
+    """Awaits something on the handlers' loop, from a synchronous handler. If the wait is interrupted, as by a time
     limit, the task is cancelled first."""
     import asyncio
 

@@ -1,4 +1,4 @@
-"""The default executor of the workers' event loop, whose threads serve one event after another."""
+"""The default executor of the handlers' event loop, whose threads serve one event after another."""
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -10,7 +10,7 @@ from postroom.errors import DeclarationError
 
 class Registry:
     """``queues`` and ``assignments`` are keyed by the queue's name. ``lifespans`` are in the order of their
-    declaration. ``import_handlers`` imports the modules of the application that declare workers.
+    declaration. ``import_handlers`` imports the modules of the application that declare handlers.
 
     ``errors`` is None unless the process collects wrong declarations in order to report them together. Each is then
     stored with the line that made it, instead of being raised.
@@ -26,7 +26,7 @@ class Registry:
         self._lock = threading.RLock()
 
     def find_handlers_with(self, import_handlers: Callable[[], None]) -> None:
-        """Replaces the function that imports the workers. A framework knows where its applications keep them."""
+        """Replaces the function that imports the handlers. A framework knows where its applications keep them."""
         self._import_handlers = import_handlers
 
     def collect_errors(self) -> None:
@@ -39,7 +39,7 @@ class Registry:
             raise error
 
     def import_handlers(self) -> None:
-        """Imports the application's workers, unless that has succeeded before. Another thread waits until the import
+        """Imports the application's handlers, unless that has succeeded before. Another thread waits until the import
         has finished, and a call from the import itself returns at once."""
         if self._import_handlers is None:
             return
@@ -53,7 +53,7 @@ class Registry:
                     self._importing = False
 
     def handler_packages(self) -> set[str]:
-        """Returns the top-level packages that declare workers."""
+        """Returns the top-level packages that declare handlers."""
         return {each.target.__module__.partition(".")[0] for each in list(self.assignments.values())}
 
     def copy(self) -> "Registry":

@@ -41,8 +41,8 @@ CHILD_OF_A_TEST: Final = (
 class Runtime:
     """Holds what a process has one of. The broker is created from the settings when it is first needed.
 
-    ``clock`` tells workers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no relay
-    runs, and a commit in Django publishes on its own thread.
+    ``clock`` tells handlers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no
+    relay runs, and a commit in Django publishes on its own thread.
     """
 
     def __init__(
@@ -235,7 +235,7 @@ def configure(
             as ``engine.url`` or pydantic's ``PostgresDsn``.
         secrets: An INI file whose section ``[secrets]`` has ``rabbitmq_password`` or ``postgresql_password``, or a
             file that is the password in one line.
-        app: The module that declares queues and workers, for commands.
+        app: The module that declares queues and handlers, for commands.
         publish_timeout: The seconds that a publish waits for the broker, 5 by default.
         management: The URL of RabbitMQ's management API, which tells commands more than AMQP does.
         outbox: The function that connects to the database of the outbox, ``"shop.database:connect"``, for

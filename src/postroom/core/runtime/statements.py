@@ -27,7 +27,7 @@ log = logging.getLogger("postroom")
 REPEAT_INTERVAL: Final = 1.0
 """Seconds between the cancellations for a call that goes on although its event was interrupted."""
 MAX_DELAY: Final = 1.0
-"""Seconds for which a worker is held back while its statement is being cancelled."""
+"""Seconds for which a handler is held back while its statement is being cancelled."""
 
 scope: Final[ContextVar["StatementScope | None"]] = ContextVar("postroom_statements", default=None)
 
@@ -98,7 +98,7 @@ class StatementScope:
 
     def cancel_and_wait(self) -> None:
         """Cancels the running statements, and waits up to ``MAX_DELAY`` until this thread's connections are usable
-        again. It is for a signal's handler that is about to raise in the worker: the exception may close a
+        again. Call it on a signal, just before raising in the handler: the exception may close a
         connection, and PgBouncer drops the request of a client that is gone."""
         self.cancel()
         until = time.monotonic() + MAX_DELAY
@@ -223,4 +223,4 @@ def _or_warn() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - each driver has exceptions of its own
-        log.warning("a database statement of an interrupted event could not be cancelled, and may go on: %s", error)
+        log.warning("a database statement of an interrupted job could not be cancelled, and may go on: %s", error)

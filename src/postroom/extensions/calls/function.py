@@ -55,15 +55,15 @@ class DeclaredFunction:
         return self.outermost()(*args, **kwargs)
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Calls the function from a synchronous worker. A plain decorator of an async function returns a coroutine,
-        which runs on the workers' loop."""
+        """Calls the function from a synchronous handler. A plain decorator of an async function returns a coroutine,
+        which runs on the handlers' loop."""
         result = self.outermost()(*args, **kwargs)
         if result is not None and inspect.isawaitable(result):
             return await_on_loop(result)
         return result
 
     async def call_async(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Calls the function from an async worker. A plain decorator runs on a thread, because it may block or start
+        """Calls the function from an async handler. A plain decorator runs on a thread, because it may block or start
         a loop of its own."""
         function = self.outermost()
         if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):

@@ -58,7 +58,7 @@ def failure_of(error: BaseException) -> Failure:
     if isinstance(error, Bury) and error.__cause__ is not None:
         error = error.__cause__
     info = exception_text.info(error)
-    return Failure(info.type, info.message, exception_text.of_worker(error))
+    return Failure(info.type, info.message, exception_text.of_handler(error))
 
 
 def is_last(
