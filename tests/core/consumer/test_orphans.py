@@ -66,6 +66,14 @@ def test_a_consumer_that_stops_leaves_the_outcome_for_a_later_one(simulated):
     assert (simulated.ns("callback"), simulated.ns("errback"), simulated.dead(QUEUE)) == (["a"], [], [])
 
 
+def test_a_killed_task_without_acks_late_does_not_start_again(simulated):
+    tasks = Tasks(simulated)
+    tasks.linked("a", do="wait", seconds=1, then="kill").delay()
+    tasks.consumer()
+    simulated.until(lambda: simulated.ns("errback") or len(simulated.ns("begin")) > 1)
+    assert tasks.story("a") == ["begin", "WorkerLostError", "errback"]
+
+
 def test_the_consumer_that_holds_it_is_not_shown_as_idle(simulated):
     orphan(simulated, Tasks(simulated), do="wait", seconds=1000)
     command = simulated.start("-m", "postroom", "running", QUEUE)
