@@ -13,16 +13,16 @@ class Signal(Exception):
 
 
 class Retry(Signal):
-    """Runs the event again later.
+    """Runs the job again later.
 
     Args:
-        reason: Why the event must wait.
+        reason: Why the job must wait.
         after: The delay, in seconds or as a ``timedelta``, up to a year.
-        max_attempts: If given, the retry counts as a failed attempt, and the event becomes a dead letter after this
+        max_attempts: If given, the retry counts as a failed attempt, and the job becomes a dead letter after this
             many. Otherwise no attempt is counted.
-        hold: Whether the other events of its key wait for ``after`` too, on all workers. The key is that of
-            ``limit_by`` or ``fair_by``, or else of ``order_by`` or ``unique_by``. An event without a key holds its
-            whole queue. Running events go on, and the hold also applies if this attempt was the last.
+        hold: Whether the other jobs of its key wait for ``after`` too, on all workers. The key is that of
+            ``limit_by`` or ``fair_by``, or else of ``order_by`` or ``unique_by``. A job without a key holds its
+            whole queue. Running jobs go on, and the hold also applies if this attempt was the last.
     """
 
     max_attempts: int | None = None  # here too, because a subclass may set only ``after``
@@ -43,7 +43,7 @@ class Retry(Signal):
 
 
 class Bury(Signal):
-    """Makes the event a dead letter at once, because no retry can help. It counts as an attempt.
+    """Makes the job a dead letter at once, because no retry can help. It counts as an attempt.
 
     Args:
         reason: The text that is stored with the dead letter.
@@ -51,7 +51,7 @@ class Bury(Signal):
 
 
 class Drop(Signal):
-    """Discards the event: it is acknowledged, and not retried.
+    """Discards the job, which is not retried.
 
     Args:
         reason: The text that is logged.
@@ -71,8 +71,8 @@ class TooLate(Drop):
 
 
 class NeedsNewerCode(Signal):
-    """Postpones an event that this version of the code cannot handle, as during a deploy. No attempt is counted, and
-    the event waits up to a day for a worker with newer code.
+    """Postpones a job that this version of the code cannot handle, as during a deploy. No attempt is counted, and
+    the job waits up to a day for a worker with newer code.
 
     Args:
         reason: What this version does not know.
@@ -80,22 +80,22 @@ class NeedsNewerCode(Signal):
 
 
 class TimeLimitReached(BaseException):
-    """Raised inside a handler that exceeds its ``timeout``, and counted as a failed attempt.
+    """Raised inside a job that exceeds its ``timeout``, and counted as a failed attempt.
 
     It is a ``BaseException``, so that ``except Exception`` does not swallow it. Catch it only to clean up, and
-    re-raise it. An async handler gets ``asyncio.CancelledError`` instead.
+    re-raise it. An async job gets ``asyncio.CancelledError`` instead.
     """
 
 
 class EventCancelled(BaseException):
-    """Raised inside a handler whose event is cancelled with ``running=True``, in the same way as
-    ``TimeLimitReached``, and by the ``Run`` of a cancelled flow. It is a ``BaseException``. The event is not
+    """Raised inside a job that is cancelled with ``running=True``, in the same way as
+    ``TimeLimitReached``, and by the ``Run`` of a cancelled flow. It is a ``BaseException``. The job is not
     retried."""
 
 
 class ShuttingDown(BaseException):
-    """Raised inside a handler that is still running when the grace period of a shutdown ends, so that its ``finally``
-    blocks run. The event goes back to its queue, and no attempt is counted. An async handler gets
+    """Raised inside a job that is still running when the grace period of a shutdown ends, so that its ``finally``
+    blocks run. The job goes back to its queue, and no attempt is counted. An async job gets
     ``asyncio.CancelledError`` instead."""
 
 

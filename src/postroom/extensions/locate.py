@@ -1,4 +1,4 @@
-"""Looks an event up. ``status``, ``result``, ``postroom event`` and the dashboard are views of its answer.
+"""Looks an event up. ``status``, ``result``, ``postroom job`` and the dashboard are views of its answer.
 
 No store knows every event. The broker and its consumers have those that have not ended, and dead letters. The table
 ``results`` has flows and kept results. The history has the last attempt of the others.
