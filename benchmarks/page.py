@@ -59,18 +59,18 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         },
     },
     "sqlite": {
-        "publish, one by one": ("events_a_second/publish one", PER_SECOND),
-        "consume, one by one": ("events_a_second/single worker", PER_SECOND),
+        "enqueue, one by one": ("events_a_second/publish one", PER_SECOND),
+        "one worker runs a backlog": ("events_a_second/single worker", PER_SECOND),
     },
     "postgresql": {
-        "publish, one by one": ("publish/postroom/one_by_one", PER_SECOND),
-        "consume, one by one": ("drains/single worker/rate", PER_SECOND),
-        "from the publish to the start of the worker, median": ("latency/postroom/p50", MILLISECONDS),
+        "enqueue, one by one": ("publish/postroom/one_by_one", PER_SECOND),
+        "one worker runs a backlog": ("drains/single worker/rate", PER_SECOND),
+        "from the enqueue to the start of the job, median": ("latency/postroom/p50", MILLISECONDS),
     },
     "rabbitmq": {
-        "publish, one by one": ("medians/publish one/rate", PER_SECOND),
-        "consume, one by one": ("medians/single worker/rate", PER_SECOND),
-        "from the publish to the start of the worker, median": ("medians/latency/p50", MILLISECONDS),
+        "enqueue, one by one": ("medians/publish one/rate", PER_SECOND),
+        "one worker runs a backlog": ("medians/single worker/rate", PER_SECOND),
+        "from the enqueue to the start of the job, median": ("medians/latency/p50", MILLISECONDS),
     },
     "keys": {
         **{
@@ -92,10 +92,10 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "50 jobs with 200 readers: the same": ("many_readers/median_ms", "{:.0f} ms"),
     },
     "scale": {
-        "a backlog, 1 consumer: CPU time for a job": ("backlog/1/cpu_us", "{:,.0f} µs"),
-        "enqueued one by one, 1 consumer: CPU time for a job": ("trickle/1/cpu_us", "{:,.0f} µs"),
-        "enqueued one by one, 32 consumers: CPU time for a job": ("trickle/32/cpu_us", "{:,.0f} µs"),
-        "enqueued one by one, 1 consumer: WAL for a job": ("trickle/1/wal", "{:,.0f} bytes"),
+        "a backlog, 1 worker: CPU time for a job": ("backlog/1/cpu_us", "{:,.0f} µs"),
+        "enqueued one by one, 1 worker: CPU time for a job": ("trickle/1/cpu_us", "{:,.0f} µs"),
+        "enqueued one by one, 32 workers: CPU time for a job": ("trickle/32/cpu_us", "{:,.0f} µs"),
+        "enqueued one by one, 1 worker: WAL for a job": ("trickle/1/wal", "{:,.0f} bytes"),
     },
     "growth": {
         "an idle worker: statements a minute": (f"{IDLE_WORKER}/statements", "{:,.0f}"),
