@@ -63,13 +63,13 @@ class FailureKind(StrEnum):
     """Why an event was not consumed, and what follows::
 
         kind         cause                                counts as an attempt   the event is
-        FAILED       the handler raised an exception       yes                    retried with backoff, then buried
-        RETRY        the handler raised Retry              with max_attempts      retried after the given delay
-        BURY         the handler raised Bury               yes                    buried
+        FAILED       the handler raised an exception      yes                    retried with backoff, then buried
+        RETRY        the handler raised Retry             with max_attempts      retried after the given delay
+        BURY         the handler raised Bury              yes                    buried
         UNDECODABLE  the payload cannot be decoded        no                     buried
         NEWER        a newer payload, or NeedsNewerCode   no                     retried for a day, then buried
         DROP         Drop, or a rule with drop=True       no                     acknowledged
-        REPUBLISHED  the handler published its own retry   no                     acknowledged
+        REPUBLISHED  the handler published its own retry  no                     acknowledged
         CANCELLED    it was cancelled while it ran        no                     acknowledged
         EXPIRED      its deadline passed before it ran    no                     acknowledged
 
