@@ -57,10 +57,15 @@ def field_names(cls: type) -> list[str]:
 
 def field_types(cls: type) -> list[Any]:
     """Returns the types of a class's annotated attributes, or an empty list if they cannot be read."""
+    return list((field_hints(cls) or {}).values())
+
+
+def field_hints(cls: type) -> dict[str, Any] | None:
+    """Returns the types of a class's annotated attributes by their names, or None if they cannot be read."""
     try:
-        return list(get_type_hints(cls).values())
+        return get_type_hints(cls)
     except (NameError, TypeError):
-        return []
+        return None
 
 
 def without_metadata(hint: Any) -> Any:

@@ -12,12 +12,12 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import lru_cache, partial
 from pkgutil import resolve_name
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.annotations import field_types
+from postroom.base.system.annotations import field_hints, field_types
 from postroom.errors import DeclarationError
 
 from .codec import (
@@ -252,7 +252,7 @@ def _classes_in(annotation: Any) -> dict[str, Any]:
 def _types_of_fields(cls: Any) -> dict[str, ValueType]:
     """Returns the types of the fields that a dataclass takes. It is empty for other classes, and if the annotations
     cannot be read."""
-    if not field_types(cls) or not is_dataclass(cls):
+    hints = field_hints(cls)
+    if not hints or not is_dataclass(cls):
         return {}
-    hints = get_type_hints(cls)
     return {field.name: value_type(hints[field.name]) for field in fields(cls) if field.init}

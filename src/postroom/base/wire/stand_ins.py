@@ -2,7 +2,9 @@
 
 from collections.abc import Iterable, Mapping
 from itertools import repeat
-from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, get_args, get_origin
+
+from postroom.base.system.annotations import field_hints
 
 from .values import alternatives
 
@@ -47,10 +49,8 @@ def _parts(value: Any, annotation: Any) -> Iterable[tuple[Any, Any]]:
     inside = get_args(annotation)
     cls = get_origin(annotation) or annotation
     if hasattr(cls, "__required_keys__"):
-        try:
-            return [(value.get(name), hint) for name, hint in get_type_hints(cls).items()]
-        except (NameError, TypeError):
-            return []
+        hints = field_hints(cls) or {}
+        return [(value.get(name), hint) for name, hint in hints.items()]
     if isinstance(value, dict) and len(inside) == 2:
         return zip(value.values(), repeat(inside[1]))
     if isinstance(value, list | tuple) and inside:

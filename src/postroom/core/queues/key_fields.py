@@ -4,10 +4,11 @@ from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
 
+from postroom.base.system.annotations import field_hints
 from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
 from postroom.base.wire.secret import is_secret_type, mentions_secret, secrets_in
 from postroom.base.wire.stored_keys import ENCRYPTED, PARSED_TYPES, WHOLE_PAYLOAD, KeyField, KeyType
@@ -23,9 +24,8 @@ def annotation_of(payload: Any, name: str) -> Any:
     """Returns the type of a payload's field, or Any if it is unknown."""
     if name == WHOLE_PAYLOAD:
         return payload
-    with suppress(NameError, TypeError):
-        return get_type_hints(payload).get(name, Any)
-    return Any
+    hints = field_hints(payload) or {}
+    return hints.get(name, Any)
 
 
 def can_be_key(annotation: Any, depth: int = 0) -> bool:

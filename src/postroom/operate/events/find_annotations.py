@@ -2,10 +2,11 @@
 instead of finding nothing."""
 
 from collections.abc import Mapping
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin
 
 import msgspec
 
+from postroom.base.system.annotations import field_hints
 from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
 from postroom.base.wire.values import ValueType, alternatives
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
@@ -21,9 +22,8 @@ def fields_in(annotation: Any) -> dict[str, Any] | None:
         return _fields_of_model(cls)
     if issubclass(cls, Mapping) and not hasattr(cls, "__required_keys__"):
         return None
-    try:
-        fields = get_type_hints(cls)
-    except (NameError, TypeError):
+    fields = field_hints(cls)
+    if fields is None:
         return None
     if issubclass(cls, msgspec.Struct):
         fields |= {field.encode_name: field.type for field in msgspec.structs.fields(cls)}
