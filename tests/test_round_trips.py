@@ -184,7 +184,7 @@ OPERATIONS = {
         "INSERT delayed writes",  # Publishes the timer.
         *RECEIVE,
         READ,  # Like any cancellation, that of the timer first recovers the events of dead consumers.
-        "WITH commits",
+        "(SELECT commits",  # Finds the timer by its id.
         "DELETE delayed writes",
     ],
     "with_queue": [*STEP, *FAN_OUT, ADMIT_ITEM, STORE_ITEM, *WAKE, *RESUME],

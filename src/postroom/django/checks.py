@@ -300,7 +300,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
     if outbox is not None and unrelayed(outbox.age(), outbox.relays):
         waiting = sum(each.depth for each in outbox.waiting.values())
         yield Warning(
-            f"{waiting:,} {'event waits' if waiting == 1 else 'events wait'} in the outbox of {alias!r}, the oldest "
+            f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "
             f"for {outbox.age():,.0f} s, and no relay runs.",
             hint="Run `manage.py postroom worker`: it forwards what ended processes have left.",
             id="postroom.W003",
