@@ -221,7 +221,7 @@ def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker:
     if rabbit_version(node) >= (4, 3):
         node.clear_policy("ledger.16.4")
     assert "queue ledger.16.3: a policy sets delivery-limit = 5" in told
-    assert "queue postroom.delay.03: a policy sets dead-letter-routing-key = elsewhere: delayed events" in told
+    assert "queue postroom.delay.03: a policy sets dead-letter-routing-key = elsewhere: delayed jobs" in told
     assert "exchange postroom: the policy 'postroom' applies to it: with an alternate-exchange" in told
     assert "queue ledger.dead: a policy" not in told
     if rabbit_version(node) >= (4, 3):

@@ -41,7 +41,7 @@ async def _until_it_has_published() -> None:
 @pytest.mark.slow
 def test_a_schedule_that_returns_begins_now(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_replace_and_return())
-    assert "another consumer" not in caplog.text
+    assert "another worker" not in caplog.text
 
 
 async def _replace_and_return() -> None:

@@ -119,7 +119,7 @@ def test_a_job_that_deploys_cut_off(project: Project) -> None:
             eventually(runs, consumer)
         assert ("[cut-off]" in check(project, "worker").out) is (times == 2)
     said = check(project).out
-    assert re.search(r"cut off the event \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
+    assert re.search(r"cut off the job \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
 
 
 @pytest.mark.slow
