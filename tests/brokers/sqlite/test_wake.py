@@ -35,7 +35,7 @@ def test_a_consumer_of_many_queues_reports_all(database) -> None:
         contextlib.closing(wake.WakeSocket(database)) as consumer,
     ):
         assert asker.address is not None
-        questions.answer(consumer, asker.address, None, SimpleNamespace(asked=lambda question: reports))
+        questions.answer(consumer, asker.address, None, SimpleNamespace(on_question=lambda question: reports))
         received: list[ConsumerReport] = []
         with contextlib.suppress(BlockingIOError):
             while True:
@@ -52,7 +52,7 @@ def test_an_answer_that_exceeds_the_buffer_arrives_whole(database, monkeypatch: 
         contextlib.closing(wake.WakeSocket(database)) as asker,
         contextlib.closing(wake.WakeSocket(database)) as consumer,
     ):
-        listener = SimpleNamespace(asked=lambda question: reports)
+        listener = SimpleNamespace(on_question=lambda question: reports)
         answering = threading.Thread(target=questions.answer, args=(consumer, asker.address, None, listener))
         answering.start()
         asker.socket.settimeout(PATIENCE)
@@ -176,7 +176,7 @@ def test_large_reports_arrive_on_macos(database: str, refusals: int, monkeypatch
         contextlib.closing(wake.WakeSocket(database)) as consumer,
     ):
         consumer.socket.refusals = refusals
-        questions.answer(consumer, asker.address, None, SimpleNamespace(asked=lambda question: reports))
+        questions.answer(consumer, asker.address, None, SimpleNamespace(on_question=lambda question: reports))
         datagrams = [asker.socket.recv(questions.MAX_RECEIVE_SIZE) for _ in reports]
     assert [msgspec.json.decode(each, type=ConsumerReport) for each in datagrams] == reports
     assert asker.socket.sizes[socket.SO_RCVBUF] > sum(map(len, datagrams))
