@@ -77,7 +77,7 @@ def test_the_options_of_the_queue(postroom):
     ("options", "error"),
     [
         (lambda: {"order_by": "order"}, "cannot have order_by or unique_by"),
-        (lambda: {"unique_by": "order"}, r"with_options\(event_id=…\)"),
+        (lambda: {"unique_by": "order"}, r"with_options\(job_id=…\)"),
         (lambda: {"queue": Queue("orders"), "max_attempts": 2}, "is given a Queue and also max_attempts"),
         (lambda: {"limit": 1, "limit_by": "ordre"}, "did you mean 'order'"),
     ],
