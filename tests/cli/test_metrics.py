@@ -96,7 +96,7 @@ def test_the_numbers_and_what_runs(stage: Stage) -> None:
         'postroom_attempts_total{queue="plain",outcome="consumed"} 2',
         'postroom_attempts_total{queue="other",outcome="buried"} 1',
         'postroom_consume_seconds_bucket{queue="plain",le="+Inf"} 2',
-        'postroom_problem{queue="other",state="no-consumers",severity="critical"} 1',
+        'postroom_problem{queue="several queues",state="no-consumers",severity="critical"} 1',
         'postroom_problem{queue="other",state="dead-letters",severity="warning"} 1',
     ):
         assert f"{line}\n" in text
