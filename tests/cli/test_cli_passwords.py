@@ -15,6 +15,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import SettingsError
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
+from tests import long_runs
 
 PASSWORDS = [
     *(f"Zq7x{mark}Wk9v{mark}Jm4t" for mark in "/#?[]@:%&=+, '\"\\|;<>{}\t\n"),
@@ -103,19 +104,21 @@ def run_all(folder: Path, runs: list[object]) -> str:
 )
 def test_no_command_shows_any_part_of_a_password(tmp_path: Path, kind: str) -> None:
     runs: list[object] = []
-    for password in PASSWORDS:
+    step = long_runs.size(4, 1)
+    for number, password in enumerate(PASSWORDS):
+        commands = COMMANDS[number % step :: step]  # The passwords share the commands, except in a long run.
         url = f"amqp://shop:{password}@127.0.0.1:1/prod"
         if kind == "environment":
-            runs.append(({"POSTROOM_BROKER": url}, COMMANDS))
+            runs.append(({"POSTROOM_BROKER": url}, commands))
         elif kind == "flag":
-            runs.append(({}, [[*words, "--broker", url] for words in COMMANDS]))
+            runs.append(({}, [[*words, "--broker", url] for words in commands]))
         elif kind == "management":
             management = f"http://shop:{password}@127.0.0.1:1"
-            runs.append(({"POSTROOM_BROKER": "amqp://127.0.0.1:1", "POSTROOM_MANAGEMENT": management}, COMMANDS))
+            runs.append(({"POSTROOM_BROKER": "amqp://127.0.0.1:1", "POSTROOM_MANAGEMENT": management}, commands))
         elif kind == "mistyped":
             runs.append(({}, [["queues", "--brokr", url], ["queues", f"--brokr={url}"], ["pause", "q", url]]))
         elif kind == "postgresql":
-            runs.append(({"POSTROOM_BROKER": url.replace("amqp", "postgresql")}, COMMANDS))
+            runs.append(({"POSTROOM_BROKER": url.replace("amqp", "postgresql")}, commands))
             option = f"postgresql://shop@127.0.0.1:1/prod?password={quote(password, errors='surrogateescape')}"
             broken = [f"postgres://shop:{password}@", f"postgresql://shop:{password}@:x/", option]
             runs += [({"POSTROOM_BROKER": each}, [["doctor"], ["queues"], ["publish", "q", "1"]]) for each in broken]

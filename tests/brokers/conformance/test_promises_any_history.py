@@ -23,6 +23,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 from testbed.waiting import eventually
+from tests import long_runs
 from tests.brokers.conformance.model import UNDERWAY, Model
 from tests.brokers.conformance.site import Site, ids, letters, message, new_queue
 
@@ -265,6 +266,11 @@ def test_any_short_history_loses_nothing(site: Site) -> None:
 @pytest.mark.slow  # test_any_short_history_loses_nothing is its short form
 @pytest.mark.timeout(1200)
 def test_any_history_loses_nothing(site: Site) -> None:
-    examples = {"memory": 300, "sqlite": 100, "rabbitmq": 40, "postgresql": 30}
+    examples = {
+        "memory": long_runs.size(100, 300),
+        "sqlite": long_runs.size(25, 100),
+        "rabbitmq": long_runs.size(5, 40),
+        "postgresql": long_runs.size(15, 30),
+    }
     phases = [phase for phase in Phase if phase is not Phase.shrink or site.name != "rabbitmq"]
     run(site, examples, stateful_step_count=60, phases=phases)

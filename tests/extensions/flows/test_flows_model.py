@@ -102,7 +102,7 @@ ORDER = Program(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("examples", [long_runs.size(400, 3000)])
+@pytest.mark.parametrize("examples", [long_runs.size(200, 3000)])
 def test_any_program_survives_any_history(examples):
     def draw(use):
         @settings(
