@@ -15,9 +15,9 @@ from tests.project import Project
 
 
 @pytest.mark.slow
-def test_a_task_that_kills_its_process_runs_again_only_if_it_may(project: Project) -> None:
+def test_a_task_that_kills_its_process_runs_again_only_if_it_may(local: Project) -> None:
     shop = Shop(
-        project,
+        local,
         """
         def die(self):
             record("started", self.request.id)
