@@ -179,6 +179,15 @@ def rabbit_node(_rabbit_node_of_process: rabbit.RabbitNode) -> Iterator[rabbit.R
     _rabbit_node_of_process.reset()
 
 
+@pytest.fixture
+def quick_statistics(rabbit_node: rabbit.RabbitNode) -> Iterator[None]:
+    """The queues that the test declares report to the management API every second, instead of every 20 seconds."""
+    before = rabbit_node.evaluate("element(2, application:get_env(rabbit, quorum_tick_interval))")
+    rabbit_node.evaluate("application:set_env(rabbit, quorum_tick_interval, 1000)")
+    yield
+    rabbit_node.evaluate(f"application:set_env(rabbit, quorum_tick_interval, {before})")
+
+
 @pytest.fixture(scope="module")
 def rabbit_vhost(rabbit_node: rabbit.RabbitNode) -> str:
     """The URL of a second virtual host on that node."""

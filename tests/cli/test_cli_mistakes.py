@@ -50,6 +50,7 @@ def test_one_line(local: Project, words: list[str], status: int, says: str) -> N
 
 @pytest.mark.slow
 def test_a_broker_that_is_away_is_one_line(local: Project) -> None:
+    local.environment["POSTROOM_PUBLISH_TIMEOUT"] = "5"
     result = local.command(
         "publish", local.invites, '{"email": "x", "team": 7}', "--broker", "amqp://guest@127.0.0.1:1/"
     )

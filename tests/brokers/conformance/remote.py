@@ -31,6 +31,7 @@ class RemoteConsumer:
         self._process = FORKS.Process(target=serve, args=(url, theirs), daemon=True)
         self._process.start()
         theirs.close()
+        self.name = f"conformance-{self._process.pid}"
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float = 0, timeout: float = 30) -> None:
         self._call("publish", queue, messages, delay, timeout)

@@ -67,6 +67,9 @@ class Site:
         """A consumer that can be killed."""
         return self._opening(RemoteConsumer(self.url)) if self.other_processes else self.consumer()
 
+    def skip_lease(self, crashed: Consumer | RemoteConsumer) -> None:
+        """Ends the lease of a crashed consumer, if the broker has no other way to notice the crash."""
+
     def severable_broker(self) -> Broker:
         """A broker object whose connections ``sever`` cuts."""
         return self.broker()
@@ -196,6 +199,10 @@ class PooledPostgreSQL(PostgreSQL):
     name = "pgbouncer"
     back_within = 31.0
     settings: ClassVar = PostgreSQL.settings | {"idle_session_timeout": "0"}  # it would end the pooler's own
+
+    def skip_lease(self, crashed: Consumer | RemoteConsumer) -> None:
+        assert isinstance(crashed, RemoteConsumer)
+        self.server.execute(f"UPDATE postroom.sessions SET lease = 0 WHERE name = '{crashed.name}'", self.database)
 
 
 SITES = {site.name: site for site in (Memory, SQLite, RabbitMQ, PostgreSQL, PooledPostgreSQL)}

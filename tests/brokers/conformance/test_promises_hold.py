@@ -67,6 +67,7 @@ def test_what_a_dead_consumer_had_acknowledged_stays_gone(site: Site, broker: Br
     dying.ack(got)
     after = dying.next(queue, 3)  # there is room, so the acknowledgement has arrived
     dying.crash()
+    site.skip_lease(dying)
     back = site.consumer().take(queue, 3)
     assert sorted(ids(back)) == sorted(ids(after)) == sorted(ids(sent[3:]))
 
@@ -131,6 +132,7 @@ def test_a_returned_event_starts_anew_when_rescheduled(site: Site, broker: Broke
     dying = site.mortal()
     dying.take(queue, 1)
     dying.crash()
+    site.skip_lease(dying)
     consumer = site.consumer()
     (delivery,) = consumer.take(queue, 1)
     assert delivery.returns >= 1

@@ -54,6 +54,7 @@ def test_the_next_one_has_those_of_a_dead_one(site: Site, broker: Broker, queue:
     dying.next(queue, 3)
     heir.subscribe_limited(queue, 10)
     dying.crash()
+    site.skip_lease(dying)
     assert taken(heir, queue, 3) == sorted(ids(sent))
 
 

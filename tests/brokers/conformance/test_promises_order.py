@@ -89,6 +89,7 @@ def test_what_a_dead_consumer_held_comes_before_its_followers(site: Site, broker
     heir = site.consumer()
     heir.subscribe_ordered(queue, 10)
     dying.crash()
+    site.skip_lease(dying)
     got = consumed(heir, queue, 4)
     assert of("a", got) == of("a", sent)
 

@@ -27,6 +27,7 @@ class Estate:
         self.consumer.next(queue, 1)  # it came into the room of the buried one, which thus has left the queue
 
     def check(self, broker: Broker) -> None:
+        self.site.skip_lease(self.consumer)
         assert broker.figures(self.idle).paused
         assert not broker.figures(self.queue).paused
         eventually(lambda: broker.figures(self.queue).ready >= 3, "the events are ready, with the one that was held")

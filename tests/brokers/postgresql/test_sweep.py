@@ -27,8 +27,9 @@ def problems(broker: Broker) -> list[str]:
 @pytest.mark.medium
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE)
 def test_unreachable_events_are_reported_and_handed_out(
-    site: PostgreSQL, broker: Broker, queue: str, damage: str
+    site: PostgreSQL, broker: Broker, queue: str, damage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(sweep, "INTERVAL", 0.5)
     broker.publish(queue, sent := messages(5), 0, 30)
     leaving = site.consumer()
     leaving.take(queue, 5)

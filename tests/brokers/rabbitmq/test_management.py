@@ -175,6 +175,7 @@ def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_statistics")
 def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ does not compare arguments that it does not know, and says nothing of policies."""
     broker.declare("hidden")

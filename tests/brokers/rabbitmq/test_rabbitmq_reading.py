@@ -166,7 +166,8 @@ def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
     assert ids(letters(host.broker, "mails")) == buried
 
 
-@pytest.mark.slow  # the API learns of a policy only when the queue next reports, every 20 seconds in the tests
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_statistics")  # The API learns of a policy only when the queue next reports.
 def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: Host) -> None:
     def is_refused() -> bool:
         return "its policy's delivery-limit" in (monitor.risk_of_sweeping("mails") or "")

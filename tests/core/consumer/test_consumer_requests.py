@@ -140,7 +140,7 @@ def test_what_is_buried_is_told_too(stage: Stage) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
-    consumer(stage)
+    stage.consumer("--queue", "asks", "--kill-after", "1", app=APP)
     with pytest.raises(RequestFailed) as raised:
         ask("swallow")
     assert raised.value.error == "Crashed"

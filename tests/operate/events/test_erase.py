@@ -304,7 +304,11 @@ def test_a_field_is_erased_from_a_payload_that_the_history_has_truncated(local: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ensure_ascii", [False, True])
-def test_a_field_matches_exactly_wherever_its_payload_is_truncated(ensure_ascii: bool) -> None:
+def test_a_field_matches_exactly_wherever_its_payload_is_truncated(
+    ensure_ascii: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit = 200
+    monkeypatch.setattr("postroom.operate.events.contents.MAX_PAYLOAD_BYTES", limit)
     data = {
         "user": {"id": 7},
         "to": '<ada@example.com> ë😀😀\\u"]},',
@@ -313,7 +317,7 @@ def test_a_field_matches_exactly_wherever_its_payload_is_truncated(ensure_ascii:
     tail = json.dumps(data, ensure_ascii=ensure_ascii).encode()
     for length in range(tail.index(b"}") + 1, len(tail) + 1):
         attempt = RecordedAttempt("orders", "one", 1.0, 0.1, "consumed")
-        attempt.payload = tail[:length].rjust(MAX_PAYLOAD_BYTES)
+        attempt.payload = tail[:length].rjust(limit)
         assert in_attempt(Value("user.id=7"), attempt), tail[:length]
         assert in_attempt(Value("to=ada@example.com"), attempt) == (b">" in attempt.payload), tail[:length]
         assert not in_attempt(Value("n=7"), attempt), tail[:length]

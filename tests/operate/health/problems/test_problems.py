@@ -168,6 +168,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
     on_rabbitmq = project.broker.startswith("amqp")  # which does not tell how old an event is
     level, in_doctor = ("WARNING", "warning") if on_rabbitmq else ("CRITICAL", "problem")
     if on_rabbitmq:
+        request.getfixturevalue("quick_statistics")
         node = request.getfixturevalue("rabbit_node")
         project.broker = project.environment["POSTROOM_BROKER"] = node.add_vhost(project.invites)
         project.environment["POSTROOM_MANAGEMENT"] = node.management_url
