@@ -168,7 +168,10 @@ def test_sentry_that_is_initialized_in_beat_init_gets_its_check_ins(site: Site) 
             sender.scheduler.add(name="added", task="tasks.same", schedule=60)
             integration = CeleryIntegration(monitor_beat_tasks=True)
             sentry_sdk.init(
-                "http://key@127.0.0.1/1", transport=Notes, integrations=[integration], auto_enabling_integrations=False
+                "http://key@127.0.0.1/1",
+                transport=Notes,
+                integrations=[integration],
+                auto_enabling_integrations=False,
             )
 
         app.conf.beat_schedule = {"rare": {"task": "tasks.same", "schedule": 300 * 86400, "args": [1]}}
