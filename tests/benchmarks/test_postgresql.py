@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.long_runs import size
+
 ROOT = Path(__file__).resolve().parents[2]
 RUN = """
 import sys
@@ -19,7 +21,7 @@ print(postgresql.run(short=True, row=sys.argv[1], peers=[]).line())
 @pytest.mark.usefixtures("postgres_installed")
 class TestEachRow:
     @pytest.mark.slow
-    @pytest.mark.parametrize("row", ["publish", "open-transaction"])
+    @pytest.mark.parametrize("row", ["publish", "open-transaction"][: size(1, 2)])
     def test_measures(self, row: str) -> None:
         """In a process of its own: the benchmark declares workers."""
         ended = subprocess.run([sys.executable, "-c", RUN, row], cwd=ROOT, capture_output=True, text=True, check=True)

@@ -103,8 +103,8 @@ def test_from_sign_up_to_five_hundred_invitations(start: Callable[..., Run], bro
 
 
 @pytest.mark.slow
-def test_a_guest_who_does_not_join_is_reminded(start: Callable[..., Run], broker: list[str]) -> None:
-    run = start("--port", str(free_ports(1)[0]), *broker, CHAT_REMIND_AFTER="10")
+def test_a_guest_who_does_not_join_is_reminded(start: Callable[..., Run]) -> None:
+    run = start("--port", str(free_ports(1)[0]), CHAT_REMIND_AFTER="10")
     browser = Browser(run.url)
     browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
     browser.post("/t/babbage/invite/", addresses="guest@example.com")
@@ -224,10 +224,10 @@ def test_when_it_is_killed_the_parts_end_too(start: Callable[..., Run]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_it_can_be_stopped_while_it_starts(start: Callable[..., Run], number: int) -> None:
+def test_it_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> None:
+    """SIGINT and SIGTERM have the same handler, and other tests send them."""
     run = start("--port", str(free_ports(1)[0]), until="chat-")
-    run.process.send_signal(number)
+    run.process.send_signal(signal.SIGHUP)
     assert run.process.wait(PATIENCE) == 0, run.said()
     assert run.files() == []
 

@@ -15,6 +15,7 @@ from soaks.chaos.soak import plan_of, run
 from soaks.chaos.stage import Servers, Stage
 from soaks.chaos.workloads import WORKLOADS, Workload
 from testbed.waiting import STARTING, eventually
+from tests.long_runs import size
 
 
 def parts_of(plan):
@@ -62,9 +63,9 @@ def holds(broker, seed, parts):
             111496,
             "ordered limited once plain shared_threads recycle timed kill_publisher kill_executor kill_consumer",
         ),
-        (2723, "django flows one_thread undeclared kill_template kill_executor kill_consumer"),
         (2897, "sqlalchemy once batches flows search_by retries_by_search kill_executor"),
-    ],
+        (2723, "django flows one_thread undeclared kill_template kill_executor kill_consumer"),
+    ][: size(2, 3)],
 )
 def test_a_round_on_sqlite(seed, parts):
     holds("sqlite", seed, parts)
@@ -75,11 +76,11 @@ def test_a_round_on_sqlite(seed, parts):
 @pytest.mark.parametrize(
     ("seed", "parts"),
     [
-        (47750, "limited once unique one_thread crash_broker kill_consumer"),
         (3310, "async-sqlalchemy once flows cut_connections kill_executor"),
         (4238, "django once flows own_pools shared_threads cut_over fail_over"),
         (26531, "backlog schedule own_pools no_fork restore_backup fail_over crash_broker"),
-    ],
+        (47750, "limited once unique one_thread crash_broker kill_consumer"),
+    ][: size(3, 4)],
 )
 def test_a_round_on_postgresql(postgres_installed, seed, parts):
     holds("postgresql", seed, parts)

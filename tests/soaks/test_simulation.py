@@ -21,8 +21,9 @@ from soaks.simulation.faults import FAULTS
 from soaks.simulation.plan import draw
 from soaks.simulator.kernel import current
 from soaks.simulator.machine import simulate
+from tests.long_runs import size
 
-ROUNDS = 32
+ROUNDS = size(8, 32)
 
 NOT_DRAWN = {
     "max_bytes": "publishers refuse a larger payload, so no consumer would get one",
