@@ -267,14 +267,10 @@ def play(site: Site, browser: Browser, seed: int, steps: list[str]) -> None:
         Round(site, [first, second], seed).play(steps)
 
 
-def test_each_page_gets_exactly_its_events(site: Site, browser: Browser) -> None:
-    play(site, browser, 0, [*STEPS, "logout", "replace", "password", "expire"])
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(1, long_runs.size(2, 7)))
-def test_each_page_gets_exactly_its_events_in_longer_rounds(site: Site, browser: Browser, seed: int) -> None:
+def test_each_page_gets_exactly_its_events(site: Site, browser: Browser, seed: int) -> None:
     play(site, browser, seed, [*STEPS * 3, *SESSION_ENDS, *USER_ENDS])
 
 
