@@ -23,7 +23,7 @@ from postroom.django.schedules.models import Schedule
 from postroom.django.schedules.workers import publish_events
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
-from postroom.extensions.schedules import periodic_flows, worker
+from postroom.extensions.schedules import handler, periodic_flows
 from postroom.extensions.schedules.previous_runs import PreviousRuns
 from postroom.extensions.schedules.store import ScheduleStore, StoredSchedule
 from testbed.waiting import PATIENCE
@@ -69,7 +69,7 @@ class AtRunTime:
     def starts_a_run(self):
         store = ScheduleStore()
         now = datetime.now(UTC)
-        worker._enqueue_batch(store, store.due(worker.ScheduleState.ACTIVE, time.time(), 1), now, PreviousRuns(now))
+        handler._enqueue_batch(store, store.due(handler.ScheduleState.ACTIVE, time.time(), 1), now, PreviousRuns(now))
         assert not store.get("report").problem
         return store.get("report").latest != self.latest
 
