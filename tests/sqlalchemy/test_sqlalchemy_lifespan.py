@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from postroom.extend import OutboxDatabase
 from testbed.waiting import PATIENCE
 from tests.core.consumer.conftest import stage
 from tests.core.consumer.stage import Stage
@@ -19,8 +20,9 @@ def test_once_works_and_the_worker_relays_its_outbox(stage: Stage) -> None:
     assert stage.fork("-m", "postroom", "publish", "points", '{"n": 7}', "--app", APP).wait(PATIENCE) == 0
     stage.consumer("--all", app=APP)
     stage.until(lambda: stage.ns() == [7])
-    with closing(sqlite3.connect(stage.folder / "shop.db", timeout=PATIENCE)) as database:
-        stage.until(lambda: database.execute("SELECT name FROM postroom_relay").fetchall())
+    connection = sqlite3.connect(stage.folder / "shop.db", timeout=PATIENCE)
+    with closing(OutboxDatabase.open("shop", lambda: connection)) as database:
+        stage.until(database.relays)
 
 
 @pytest.mark.medium

@@ -4,11 +4,17 @@ import os
 import signal
 import sqlite3
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
+from postroom.core.outbox.database import OutboxDatabase
+from postroom.core.relay.drain import Attempts, drain
+from postroom.core.relay.leftovers import forward_leftovers, leave
+from postroom.core.relay.sources import Source
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import ResultState
+from postroom.extensions.retention import Retention
 from testbed.waiting import PATIENCE
 from tests.core.consumer.conftest import stage
 
@@ -22,6 +28,50 @@ def count(stage, table):
         return connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
 
 
+def opened(file):
+    return OutboxDatabase.open("shop", lambda: sqlite3.connect(file, timeout=PATIENCE))
+
+
+def relays(stage):
+    with closing(opened(stage.folder / "shop.db")) as database:
+        return database.relays()
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+def test_idle_housekeeping_does_not_fail_a_transaction_that_has_read(tmp_path, monkeypatch, journal_mode):
+    """SQLite refuses such a transaction's first write at once if another connection is writing, or has written."""
+    file = tmp_path / "shop.db"
+    source = Source("shop", lambda: OutboxDatabase.open("shop", connect))
+    runtime = SimpleNamespace(database=SimpleNamespace(outboxes=lambda: [source]))
+    monkeypatch.setattr("postroom.extensions.retention.current", lambda: runtime)
+    statements = []
+
+    def connect():
+        connection = sqlite3.connect(file, timeout=0)  # without WAL, a write now fails instead of waiting
+        connection.set_trace_callback(statements.append)
+        return connection
+
+    with closing(sqlite3.connect(file, isolation_level=None)) as application, closing(source.open()) as database:
+        application.execute(f"PRAGMA journal_mode = {journal_mode}")
+        application.execute("CREATE TABLE orders (number INTEGER)")
+        database.create_tables()
+        statements.clear()
+        application.execute("BEGIN")
+        application.execute("SELECT * FROM orders").fetchall()
+
+        list(forward_leftovers(source, "worker", Attempts()))
+        running = database.relays()
+        drain(database, "orders", wait=False)
+        for _, chore in Retention().cleanups(SimpleNamespace(results=None)):
+            list(chore())
+        leave(source, "worker")
+
+        application.execute("INSERT INTO orders VALUES (1)")
+        application.execute("COMMIT")
+        assert {statement.split()[0] for statement in statements} == {"SELECT", "PRAGMA"}
+        assert (running, database.relays()) == (1, 0)
+
+
 def commit_and_die(stage, number):
     assert stage.fork("-m", APP, str(number)).wait(PATIENCE) == -signal.SIGKILL
 
@@ -33,9 +83,9 @@ def test_a_worker_alone_runs_the_job_of_a_killed_publisher_and_deletes_expired_r
     results = Results(stage.broker.results, "no longer declared")
     results.set_own("expired", ResultState.DONE, "", b"1", kept=-1)
     worker = stage.fork("-m", "postroom", "worker", "--app", APP)
-    stage.until(lambda: stage.ns() == [7] and results.one("expired") is None and count(stage, "postroom_relay") == 1)
+    stage.until(lambda: stage.ns() == [7] and results.one("expired") is None and relays(stage) == 1)
     assert stage.stop(worker) == 0
-    assert count(stage, "postroom_outbox") == count(stage, "postroom_relay") == 0
+    assert count(stage, "postroom_outbox") == relays(stage) == 0
     assert "housekeeping" not in stage.log()
 
 
@@ -44,7 +94,7 @@ def test_a_worker_alone_runs_the_job_of_a_killed_publisher_and_deletes_expired_r
 def test_forwarding_outlives_the_executor_that_does_it(stage, end):
     commit_and_die(stage, 1)
     worker = stage.fork("-m", "postroom", "worker", "--app", APP, RECYCLE_EVENTS=str(int(end == "recycling")))
-    stage.until(lambda: stage.ns() == [1] and stage.empty("orders") and count(stage, "postroom_relay") == 1)
+    stage.until(lambda: stage.ns() == [1] and stage.empty("orders") and relays(stage) == 1)
     executor = stage.effects("end")[0]["pid"]
     if end == "crash":
         os.kill(executor, signal.SIGKILL)
@@ -53,7 +103,7 @@ def test_forwarding_outlives_the_executor_that_does_it(stage, end):
     stage.until(lambda: not os.path.exists(f"/proc/{executor}"))  # noqa: PTH110
     commit_and_die(stage, 2)
     stage.until(lambda: stage.ns() == [1, 2])
-    assert count(stage, "postroom_relay") == 1
+    assert relays(stage) == 1
 
 
 @pytest.mark.slow
@@ -69,7 +119,7 @@ def test_workers_and_a_relay_forward_each_job_once(stage):
         commit_and_die(stage, number)
     for verb in ("worker", "worker", "relay"):
         stage.fork("-m", "postroom", verb, "--app", APP)
-    stage.until(lambda: not count(stage, "postroom_outbox") and count(stage, "postroom_relay") == 3)
+    stage.until(lambda: not count(stage, "postroom_outbox") and relays(stage) == 3)
     stage.until(lambda: stage.empty("orders"))
     assert sorted(stage.ns()) == [0, 1, 2]
 

@@ -1,7 +1,11 @@
 """What leaves an outbox: by whom, in which order, and what stays."""
 
+import os
+import sqlite3
 import threading
 import time
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -357,12 +361,18 @@ def test_queues_go_side_by_side(broker: MemoryBroker, database: Server, outbox: 
     other.close()
 
 
+def heartbeat_files(outbox: OutboxDatabase) -> list[Path]:
+    return list(Path(f"{outbox.file()}-postroom-relays").iterdir()) if outbox.file() else []
+
+
 @pytest.mark.parametrize("off", [-40, 40])
 def test_relays_tell_that_they_run(outbox: OutboxDatabase, session: Any, off: float) -> None:
     outbox.beat("one:1")
     assert outbox.relays() == 1
     session.cursor().execute(f"UPDATE postroom_relay SET seen = seen + {off}")  # or a clock was set back since
     session.commit()
+    for file in heartbeat_files(outbox):
+        os.utime(file, (time.time() + off,) * 2)
     assert outbox.relays() == 0
     outbox.beat("two:2")
     outbox.beat("two:2")
@@ -371,6 +381,36 @@ def test_relays_tell_that_they_run(outbox: OutboxDatabase, session: Any, off: fl
     cursor = session.cursor()
     cursor.execute("SELECT COUNT(*) FROM postroom_relay")
     assert cursor.fetchone()[0] == 0, "who has ended is forgotten"
+    assert heartbeat_files(outbox) == []
+
+
+def test_relays_of_an_earlier_release_count_too(outbox: OutboxDatabase) -> None:
+    outbox.execute("INSERT INTO postroom_relay VALUES ('old:1', %s)", [time.time()], True)
+    outbox.beat("new:2")
+    assert outbox.relays() == 2
+
+
+def test_heartbeats_beside_a_file_are_for_whoever_may_write_to_it(tmp_path: Path) -> None:
+    file = tmp_path / "shop.db"
+    folder = tmp_path / "shop.db-postroom-relays"
+    with closing(OutboxDatabase.open("shop", lambda: sqlite3.connect(file))) as database:
+        file.chmod(0o660)
+        folder.touch()
+        with pytest.raises(OutboxError, match="db-postroom-relays"):
+            database.beat("one:1")
+        folder.unlink()
+        database.beat("one:1")
+    assert folder.stat().st_mode & 0o777 == 0o770
+
+
+def test_a_database_in_memory_gets_no_heartbeat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with closing(OutboxDatabase.open("shop", lambda: sqlite3.connect(":memory:"))) as database:
+        database.create_tables()
+        database.beat("one:1")
+        assert database.relays() == 0
+        database.leave("one:1")
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.medium

@@ -24,6 +24,7 @@ from postroom.brokers.sqlite.beside import share
 from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
 
+from .heartbeat_files import HeartbeatFiles
 from .rows import Row, row
 
 DELETE_TIMEOUT = 60.0
@@ -242,7 +243,11 @@ class OutboxDatabase:
     # Heartbeats of relays
 
     def beat(self, relay: str) -> None:
-        """Records a relay's heartbeat, and deletes the rows of dead relays."""
+        """Records a relay's heartbeat, and forgets dead relays. This never writes to an SQLite database."""
+        if self.dialect.vendor == "sqlite":
+            if files := self._heartbeat_files():
+                files.beat(relay)
+            return
         # This is one statement, so that the relay's row is never missing.
         into = f"INTO {RELAY} (name, seen) VALUES ({self.dialect.mark}, {NOW[self.dialect.vendor]})"
         if self.dialect.vendor == "postgresql":
@@ -252,12 +257,23 @@ class OutboxDatabase:
         self.do(f"DELETE FROM {RELAY} WHERE NOT {self._seen()}")  # noqa: S608
 
     def leave(self, relay: str) -> None:
-        """Deletes the row of a relay that is stopping."""
-        self.do(f"DELETE FROM {RELAY} WHERE name = {self.dialect.mark}", [relay])  # noqa: S608
+        """Deletes the heartbeat of a relay that is stopping."""
+        if self.dialect.vendor != "sqlite":
+            self.do(f"DELETE FROM {RELAY} WHERE name = {self.dialect.mark}", [relay])  # noqa: S608
+        elif files := self._heartbeat_files():
+            files.leave(relay)
 
     def relays(self) -> int:
-        """Returns how many relays have a recent heartbeat."""
-        return int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._seen()}"))  # noqa: S608
+        """Returns how many relays have a recent heartbeat. Those of release 0.5 and earlier have rows on SQLite
+        too."""
+        rows = int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._seen()}"))  # noqa: S608
+        files = self._heartbeat_files()
+        return rows + (files.count() if files else 0)
+
+    def _heartbeat_files(self) -> HeartbeatFiles | None:
+        """Returns None for a database server, and for a database in memory, which no other process can check."""
+        database = self.file()
+        return HeartbeatFiles(database, HEARTBEAT_TIMEOUT) if database else None
 
     def _seen(self) -> str:
         # A heartbeat far in the future does not count either: the clock was set back.
