@@ -71,7 +71,9 @@ def test_a_job_and_a_poll_cost_the_same_beside_ten_times_the_queues(site, calls,
                 consumer.subscribe_ordered(new_queue(), 1)
         wait_for_polls(calls, 2)
         (thread,) = calls["_poll"]
-        eventually(lambda: not thread._subscriptions._active, "all subscriptions are at rest")
+        latest = calls["_poll"].total() + 200
+        eventually(lambda: not thread._subscriptions._active or calls["_poll"].total() > latest)
+        assert calls["_poll"].total() <= latest, "the subscriptions do not come to rest"
         before, polls = lines.count, calls["_poll"].total()
         for _ in range(3):
             broker.publish(busy, [message()], 0, 30)

@@ -32,8 +32,8 @@ def with_name(event_id: str, name: str) -> str:
     return safe(f"{event_id} ({name})" if name else event_id)
 
 
-def counted(number: int, noun: str = "event") -> str:
-    """Returns a number with its noun: ``1 event``, ``1,204 events``."""
+def counted(number: int, noun: str = "job") -> str:
+    """Returns a number with its noun: ``1 job``, ``1,204 jobs``."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 

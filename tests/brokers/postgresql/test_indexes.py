@@ -1,5 +1,7 @@
 """The upgrade that adds the indexes by id blocks no publisher."""
 
+import threading
+
 import psycopg
 import pytest
 
@@ -29,6 +31,7 @@ def test_a_worker_builds_the_index_that_a_long_transaction_has_kept_from_the_upg
         broker.publish(queue, more := messages(1), 0, 30)
         assert len(remedies(broker)) == 1
         consumer = site.consumer()
+        assert "postroom-indexes" in [thread.name for thread in threading.enumerate()]
         eventually(lambda: site.server.value(building, site.database), "the build has begun")
         broker.publish(queue, last := messages(1), 0, 30)
         assert broker.find(queue, sent[0].id) is not None

@@ -14,9 +14,9 @@ def start(stage, jobs):
     return worker
 
 
-def cost(stage, jobs, act):
+def cost(stage, jobs, act, part="core/consumer"):
     worker = start(stage, jobs)
-    lines, previous = ExecutedLines("core/consumer"), sys.gettrace()
+    lines, previous = ExecutedLines(part), sys.gettrace()
     sys.settrace(lines)
     try:
         act()
@@ -35,6 +35,11 @@ def test_idling_and_running_jobs_cost_the_same_with_ten_times_the_queues(simulat
         time.sleep(65)
 
     assert 0 < cost(simulated, 300, work_and_idle) <= 1.5 * cost(simulated, 30, work_and_idle)
+
+
+def test_the_watchdog_costs_the_same_with_ten_times_the_queues(simulated):
+    few, many = (cost(simulated, jobs, lambda: time.sleep(125), "core/consumer/watchdog") for jobs in (30, 300))
+    assert 0 < many <= 1.5 * few
 
 
 def test_one_report_stands_for_the_queues_that_have_done_nothing(simulated):
