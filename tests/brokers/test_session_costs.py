@@ -88,12 +88,14 @@ def test_a_job_and_a_poll_cost_the_same_beside_ten_times_the_queues(site, calls,
 
 @pytest.fixture
 def fleet(site, calls, monkeypatch):
-    """Four consumers of one queue, which poll only when they are told to."""
+    """Four consumers of one queue, which poll only when they are told to. Each has room for two events, because a
+    full one that is called passes the call on to all. The one that makes an event ready may have claimed it by
+    then."""
     poll_every(3600.0, monkeypatch)
     queue = new_queue()
     consumers = [site.consumer() for _ in range(4)]
     for consumer in consumers:
-        consumer.subscribe(queue, 1)
+        consumer.subscribe(queue, 2)
     eventually(lambda: site.broker().figures(queue).consumers == 4)
     settle(site.broker())
     return queue, consumers
