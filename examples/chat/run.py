@@ -138,7 +138,7 @@ WELCOME = """
   Sign in as {email} with the password {password}
 
   Try: invite hundreds of people at once, and watch their mails go out under People.
-       Whoever has not joined after {patience} gets a reminder. See the flows that wait at {url}queues/flows/
+       Guests who have not joined after {patience} get a reminder. See the flows that wait at {url}queues/flows/
        Open a second browser, as {friend} with the same password: what one writes, the other sees at once.
        Write @grace in a channel. If she does not have the chat open, she gets a mail after {wait}. Answer
        that in the mailbox, and the answer is in the channel.{faster}

@@ -3,7 +3,7 @@ result, and a flow before each checkpoint.
 
 The output of a job or a step is that of the attempt which has stored its result. So an attempt *claims* its part with
 its first chunk, *confirms* the claim before its result, and *withdraws* it if it fails. It can neither claim nor
-confirm a part that has its result. What a killed attempt has left is voided by whoever goes on after it.
+confirm a part that has its result. The next attempt or replay voids the chunks of a killed attempt.
 """
 
 import logging

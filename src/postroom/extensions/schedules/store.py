@@ -27,7 +27,7 @@ _decode_marks: Final = msgspec.json.Decoder(Marks).decode
 class ScheduleStore:
     """Raises BrokerError, and Unsupported if there is no table.
 
-    A transaction cannot read, so it only leaves a pending change. Whoever reads or changes that schedule next applies
+    The application's transaction only inserts a pending change. The next read or change of that schedule applies
     it first."""
 
     def __init__(self) -> None:
