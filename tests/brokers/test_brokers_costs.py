@@ -19,6 +19,7 @@ from postroom.core.history.store import HistoryStore
 from postroom.operate.events import dead
 from postroom.operate.events.interventions import retry_delayed_event
 from testbed.waiting import eventually
+from tests import long_runs
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import new_queue
 
@@ -107,10 +108,10 @@ def add_backlog(meter, count):
         broker.add_dead("busy", events(count))
 
 
-def assert_constant(meter, act, grow=add_backlog, few=FEW):
+def assert_constant(meter, act, grow=add_backlog, few=FEW, factor=10):
     grow(meter, few)
     small = meter.cost(act)
-    grow(meter, 9 * few)
+    grow(meter, (factor - 1) * few)
     assert 0 < meter.cost(act) <= 1.5 * small
 
 
@@ -196,7 +197,7 @@ def test_a_long_backlog_is_estimated_at_a_constant_cost(meter):
         assert figures.ready == pytest.approx(2 * total, rel=0.2)
         assert figures.dead == pytest.approx(total, rel=0.2)
 
-    assert_constant(meter, look, add, few=20_000)
+    assert_constant(meter, look, add, few=20_000, factor=long_runs.size(3, 10))
 
 
 def test_consuming_reads_no_backlog(meter):

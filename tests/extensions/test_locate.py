@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from postroom import Drop, job
+from testbed.scene import ROOT
 
 JOBS = """
 import os, time
@@ -53,12 +54,14 @@ DRIVER = """
 import json, os, subprocess, sys, time
 from postroom.errors import JobFailed
 from jobs import Session, kept, plain
+from tests import forked
 
 
 def command(*words, app="jobs"):
     environment = {name: value for name, value in os.environ.items() if name != "POSTROOM_APP"}
-    words = [sys.executable, "-m", "postroom", *words, *(["--app", app] if app else [])]
-    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True, env=environment).stdout
+    ended = forked.run(["-m", "postroom", *words, *(["--app", app] if app else [])], os.getcwd(), environment)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
 
 
 def until(condition):
@@ -133,7 +136,7 @@ WORDS = {"succeeded": "succeeded", "failed": "dead", "dropped": "dropped", "canc
 @pytest.mark.slow
 def test_every_way_of_asking_learns_every_ending(project):
     (project.folder / "jobs.py").write_text(JOBS.replace("SUFFIX", project.invites[-8:]))
-    environment = project.environment | {"POSTROOM_APP": "jobs"}
+    environment = project.environment | {"POSTROOM_APP": "jobs", "PYTHONPATH": str(ROOT)}
     ran = subprocess.run(
         [sys.executable, "-c", DRIVER],
         cwd=project.folder,

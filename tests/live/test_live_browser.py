@@ -134,6 +134,9 @@ BLOCKED = {
 
 
 SILENT = "window.WebSocket = class { close() {} };"
+IMPATIENT = "{ const wait = setTimeout; window.setTimeout = (call, ms) => wait(call, ms === 10_000 ? 100 : ms); }"
+"""Shortens the ten seconds in which a WebSocket must open."""
+SHORT_BACKOFF = "{ const random = Math.random; Math.random = () => random() / 10; }"
 
 
 @on_sqlite
@@ -141,6 +144,7 @@ def test_a_websocket_that_is_neither_let_through_nor_refused_is_given_up(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
     context.add_init_script(SILENT)
+    context.add_init_script(IMPATIENT)
     page = show(site, context, start())
     send(1)
     expect(page, [1])
@@ -168,6 +172,7 @@ def test_without_websockets_eight_tabs_get_everything_also_when_some_are_closed(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
 ) -> None:
     """Each has its module from the live server, and a browser opens six connections to it."""
+    context.add_init_script(SHORT_BACKOFF)  # each tab fails four times before it polls
     context.add_init_script(BLOCKED[transport])
     server = start()
     pages: list[Page] = []

@@ -18,7 +18,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.rabbitmq import delays, expiry, probes, topology
+from postroom.brokers.rabbitmq import control_thread, delays, expiry, probes, topology
 from postroom.errors import BrokerError, NotPublished
 from postroom.operate.health.problems import ProblemFinder
 from testbed.rabbit import RabbitNode
@@ -275,6 +275,8 @@ def test_a_policy_is_harmless_or_reported_before_it_does_harm(
     stops_delays = row.effect is holds_delayed_events
     if stops_delays:
         monkeypatch.setattr(probes, "TIMEOUT", 0.5)
+    if row.effect is refuses_new_queues:
+        monkeypatch.setattr(control_thread, "IDLE_TIMEOUT", 3.0)  # Temporary queues last as long as the connection.
     host.publish(delay=1)
     host.consume(1)
     host.restrict({key: row.value})

@@ -60,9 +60,13 @@ def test_a_key_has_its_shard_for_ever() -> None:
 
 @pytest.mark.slow
 def test_no_shard_is_left_over_by_a_member_that_takes_none(
-    broker: RabbitMQBroker, queue: str, foreign: "pika.adapters.blocking_connection.BlockingChannel"
+    broker: RabbitMQBroker,
+    queue: str,
+    foreign: "pika.adapters.blocking_connection.BlockingChannel",
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It takes its share of nothing: the other one finds that shards have nobody, and goes beyond its own share."""
+    monkeypatch.setattr("postroom.brokers.rabbitmq.session.REBALANCE_INTERVAL", 0.2)
     broker.declare(queue, keys=True)
     foreign.basic_consume(topology.members(queue), lambda *_: None)
     publish(broker, queue)

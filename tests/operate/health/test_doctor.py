@@ -172,24 +172,20 @@ def test_a_person_reads_it_in_lines(local: Project) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("greeting", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x01\x00\x00"])
 def test_a_port_where_something_else_answers(greeting: bytes, tmp_path: Path) -> None:
-    import socket
+    import socketserver
     import threading
 
     from postroom.brokers.connect import connect
 
-    server = socket.create_server(("127.0.0.1", 0))
+    class Greeter(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            self.request.recv(8)
+            self.request.sendall(greeting)
 
-    def answer() -> None:
-        connection, _ = server.accept()
-        connection.recv(8)
-        connection.sendall(greeting)
-        connection.close()
-
-    thread = threading.Thread(target=answer)
-    thread.start()
-    findings = list(connect(f"amqp://guest@127.0.0.1:{server.getsockname()[1]}/").diagnose())
-    thread.join()
-    server.close()
+    with socketserver.TCPServer(("127.0.0.1", 0), Greeter) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        findings = list(connect(f"amqp://guest@127.0.0.1:{server.server_address[1]}/").diagnose())
+        server.shutdown()
     assert [finding.level for finding in findings if finding.about.startswith("host")] == ["problem"]
 
 
