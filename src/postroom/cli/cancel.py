@@ -16,6 +16,7 @@ from typing import Any
 from postroom.base.text.printable import safe, show
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
+from postroom.operate.events.abbreviations import abbreviates, names_another_event
 from postroom.operate.events.cancel import cancel_waiting_event
 
 from .app_and_broker import broker_with_queue
@@ -55,9 +56,7 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
         if result:
             show(f"{safe(given)} {done}")
             continue
-        delayed = broker.peek_delayed(args.name, MAX_DELAYED + 1)
-        known = delayed if len(delayed) <= MAX_DELAYED else []
-        ids = sorted({message.id for _, message in known if message.id.startswith(given)})
+        ids = _abbreviated_ids(broker, args.name, given)
         if len(ids) == 1 and act(ids[0]):
             show(f"{safe(ids[0])} {done}")
             continue
@@ -71,3 +70,14 @@ def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], do
         else:
             show(f"{safe(given)} of {args.name} {failed}", file=sys.stderr)
     return status
+
+
+def _abbreviated_ids(broker: Broker, queue: str, text: str) -> list[str]:
+    """Returns the ids of the delayed events that the text may stand for."""
+    delayed = broker.peek_delayed(queue, MAX_DELAYED + 1)
+    if len(delayed) > MAX_DELAYED:
+        return []
+    ids = sorted({message.id for _, message in delayed if abbreviates(text, message.id)})
+    if ids and names_another_event(broker, queue, text, ids[0]):
+        return []
+    return ids

@@ -30,6 +30,7 @@ from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
 
+from .abbreviations import abbreviates, names_another_event
 from .contents import mark
 
 LetterChooser = Callable[[Message], bool]
@@ -135,7 +136,7 @@ def find_dead_letters(
         for beginning, by_id in found.items():
             # Two ids are enough to know that the beginning is not unique. A complete id always counts.
             if message.id == beginning or (
-                message.id.startswith(beginning) and (len(by_id) < 2 or message.id in by_id)
+                abbreviates(beginning, message.id) and (len(by_id) < 2 or message.id in by_id)
             ):
                 copies = by_id.setdefault(message.id, [])
                 if len(copies) < MAX_COPIES:
@@ -159,6 +160,10 @@ def find_dead_letters(
                 f"{' and '.join(sorted(by_id))} among them: give more of the id"
             )
         id = beginning if beginning in by_id else next(iter(by_id))
+        if id != beginning and names_another_event(broker, queue, beginning, id):
+            raise PostroomError(
+                f"job {beginning!r} of queue {queue!r} is not a dead letter; if you mean {id!r}, give more of its id"
+            )
         letters[id] = by_id[id]
     return letters
 

@@ -36,6 +36,7 @@ from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known_queues
 
 from . import flows
+from .abbreviations import abbreviates
 from .contents import in_attempt, mark
 from .outbox import read_outboxes
 from .retries import awaits_retry
@@ -497,8 +498,8 @@ class _Search:
 
     def _is_named(self, event: str, name: str) -> bool:
         if self._query.any_prefix:
-            return event.startswith(self._query.text.strip())
-        is_prefix = any(event.startswith(text) and not event[len(text) - 1 :].isdigit() for text in self._prefixes)
+            return abbreviates(self._query.text.strip(), event)
+        is_prefix = any(abbreviates(text, event) for text in self._prefixes)
         return is_prefix or self._value.in_text(event) or (bool(name) and self._value.in_text(name))
 
     def _has_name(self, name: str) -> bool:

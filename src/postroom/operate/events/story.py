@@ -20,6 +20,7 @@ from postroom.extensions.locate import EventFacts, locate
 from postroom.extensions.results.outcomes import stored_outcome
 from postroom.operate.queue_names import known_queues
 
+from .abbreviations import abbreviates
 from .search import (
     SEARCH_STATES,
     SearchHit,
@@ -193,7 +194,7 @@ def _by_search(broker: Broker, queue: str, beginning: str, seconds: float) -> se
     hits = search_events(broker, query, 50, seconds).hits
     whole = {(hit.queue, hit.id) for hit in hits if hit.id == beginning}
     whole = whole or set(_kept(broker, [queue] if queue else known_queues(broker), beginning))
-    return whole or {(hit.queue, hit.id) for hit in hits if hit.id.startswith(beginning)}
+    return whole or {(hit.queue, hit.id) for hit in hits if abbreviates(beginning, hit.id)}
 
 
 def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, str]]:

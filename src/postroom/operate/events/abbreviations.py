@@ -1,0 +1,37 @@
+"""Decides whether a text stands for an id that begins with it.
+
+Commands accept the beginning of an id. But users choose ids such as ``user-1``, which are whole although other ids
+begin with them.
+"""
+
+from postroom.base.wire.message import created, id_for_job, job_in_id, may_be_id
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.extensions.locate import locate
+
+
+def abbreviates(text: str, event_id: str) -> bool:
+    """Returns whether the id begins with the text. The number at the end of a chosen id cannot be shortened, so
+    ``user-1`` does not abbreviate ``user-12``."""
+    if not event_id.startswith(text):
+        return False
+    if created(event_id) is not None:
+        return True
+    around_the_cut = event_id[len(text) - 1 :].partition("@")[0]
+    return len(around_the_cut) < 2 or not around_the_cut.isdigit()
+
+
+def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -> bool:
+    """Returns whether the text, which abbreviates ``longer_id``, is also the whole id of another event of the queue.
+    That event may have ended. Raises BrokerError."""
+    if created(longer_id) is not None or not may_be_id(queue, text):
+        return False
+    on_shared_queue = id_for_job(job_in_id(longer_id), text)
+    return any(_is_known(broker, queue, event_id) for event_id in {text, on_shared_queue} - {longer_id})
+
+
+def _is_known(broker: Broker, queue: str, event_id: str) -> bool:
+    facts = locate(broker, queue, event_id)
+    if facts.is_guess:
+        return False
+    return facts.outcome is not None or facts.state is not EventState.UNKNOWN
