@@ -95,6 +95,7 @@ __all__ = [
     "Uncommitted",
     "Waker",
     "acancel_event",
+    "accepts_ticks",
     "aqueue_json_publish",
     "around_consume",
     "asend",
@@ -180,7 +181,7 @@ if TYPE_CHECKING:
         send_messages,
     )
     from postroom.core.publish.uncommitted import uncommitted
-    from postroom.core.queues.assign import Assignment, AssignQueue, assign_queue, register
+    from postroom.core.queues.assign import Assignment, AssignQueue, accepts_ticks, assign_queue, register
     from postroom.core.queues.dead_letter import on_buried
     from postroom.core.queues.declaring import declares, refuse_declaration
     from postroom.core.queues.discovery import job_modules
@@ -248,7 +249,7 @@ else:
                 "send_messages",
             ),
             ".core.publish.uncommitted": ("uncommitted",),
-            ".core.queues.assign": ("AssignQueue", "Assignment", "assign_queue", "register"),
+            ".core.queues.assign": ("AssignQueue", "Assignment", "accepts_ticks", "assign_queue", "register"),
             ".core.queues.dead_letter": ("on_buried",),
             ".core.queues.declaring": ("declares", "refuse_declaration"),
             ".core.queues.discovery": ("job_modules",),

@@ -17,6 +17,7 @@ from postroom.extend import (
     AssignQueue,
     Queue,
     QueueOptions,
+    accepts_ticks,
     current_attempt,
     declares,
     find_queue,
@@ -90,7 +91,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         keep_results: The seconds for which the result is kept. The default is 7 days.
         using: The alias of Django's database for ``Run.once``.
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one flow,
-            however many workers run. By default, runs do not overlap.
+            however many workers run. Each parameter needs a default. By default, runs do not overlap.
         missed: What is enqueued for the times when no worker ran: a flow for the ``"latest"``, one for ``"all"`` of
             them (up to 1,000), or ``"none"``.
         limit: How many flows may execute at the same time, on all workers together. A flow that waits does not count.
@@ -115,7 +116,8 @@ class DeclareFlow(AssignQueue, frozen=True):
         upgrade: ``upgrade(data, version)`` converts the parsed JSON of an older version's arguments. It is required
             if ``version`` is above 1.
         max_bytes: ``enqueue`` refuses arguments whose JSON is larger. The default is 1 MiB, and the maximum 16 MiB.
-        search_by: Up to 10 fields of the arguments' JSON by which finished flows can be found in the history.
+        search_by: Up to 10 fields of the arguments' JSON by which finished flows can be found in the history. The
+            only parameter of a flow is stored without its name, so search for its value alone.
         keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
         order_by: It is refused, because a flow is enqueued again whenever it resumes.
         unique_by: It is refused too. To start only one flow for a key, give it a ``job_id``.
@@ -151,7 +153,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         try:
             _check(self, target)
             name = self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
-            arguments, payload = _parameters(name, target)
+            arguments, payload = _parameters(name, target, is_periodic=self.every is not None)
             queue = self._queue(name, arguments, payload)
             structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
         except DeclarationError as error:
@@ -277,16 +279,22 @@ def _is_async(target: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is AsyncRun
 
 
-def _parameters(name: str, target: Callable[..., Any]) -> tuple[FlowArguments, Any]:
+def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tuple[FlowArguments, Any]:
     """Returns the flow's arguments and the type of its payload. Raises DeclarationError."""
     what = f"flow {target.__qualname__}"
-    after_run = inspect.Signature(list(signature(target).parameters.values())[1:])
-    if len(after_run.parameters) > 1:
+    parameters = list(signature(target).parameters.values())[1:]
+    after_run = inspect.Signature(parameters)
+    if len(parameters) > 1:
         return NamedArguments(name, after_run), payload_type(what, target, after_run)
     try:
-        return SingleArgument(name, after_run), type_hint(target, next(iter(after_run.parameters), ""))
+        payload = type_hint(target, next(iter(after_run.parameters), ""))
     except NameError as error:
         raise DeclarationError(f"the annotations of {what} cannot be read: {error}") from error
+    has_default = any(parameter.default is not parameter.empty for parameter in parameters)
+    if is_periodic and has_default and not accepts_ticks(payload):
+        # Only a payload of named arguments can leave the argument out, as a schedule must.
+        return NamedArguments(name, after_run), payload_type(what, target, after_run)
+    return SingleArgument(name, after_run), payload
 
 
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:

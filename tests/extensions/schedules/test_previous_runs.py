@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from postroom import notify_flow
+from postroom import Run, Tick, flow, notify_flow, queue_json_publish
 from postroom.base.policy.overlap import MAX_UNKNOWN, RunState, must_wait
 from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.wire.tick_ids import tick_id
@@ -54,3 +54,13 @@ def test_a_periodic_flow_waits_for_its_previous_run(simulated):
     (waiting,) = flow_rows_of(broker(), "review").live_flows("review@")
     notify_flow(app.review, waiting, "approved")
     simulated.until(lambda: len(simulated.ns("begin")) == 2, 30)
+
+
+def test_a_periodic_flow_gets_the_default_of_its_only_parameter(postroom):
+    @flow(every="5m")
+    def clean_up(run: Run, days: int = 30) -> int:
+        return days
+
+    scheduled = queue_json_publish(clean_up, Tick(datetime.now(UTC)))
+    assert clean_up.result(scheduled) == 30
+    assert clean_up.result(clean_up.enqueue(7)) == 7

@@ -339,13 +339,18 @@ def _with_class_attributes(declare: W) -> W:
 assign_queue = declares("assign_queue")(_with_class_attributes(AssignHandler))
 
 
+def accepts_ticks(payload: Any) -> bool:
+    """Returns whether a queue with this type of payload can have a schedule."""
+    has_only_defaults = getattr(payload, "__required_keys__", None) == frozenset()
+    return payload in (Any, Tick) or has_only_defaults
+
+
 def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
     try:
         schedule = schedule_of(every, missed)
     except DeclarationError as error:
         raise DeclarationError(f"queue {queue.name!r}: {error}") from None
-    has_only_defaults = getattr(queue.payload, "__required_keys__", None) == frozenset()
-    if queue.payload not in (Any, Tick) and not has_only_defaults:
+    if not accepts_ticks(queue.payload):
         raise DeclarationError(
             f"queue {queue.name!r} carries {name_of(queue.payload)}, and a schedule publishes Tick: give the schedule"
             " a queue of its own, whose handler publishes here"
@@ -500,8 +505,10 @@ def _check(name: str, kind: HandlerKind, options: Options) -> None:
             )
     if not 0 <= options.batch_seconds <= 3600:
         raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
-    if options.batch_size > 10_000 or (options.concurrency or 1) > 1000 or (options.processes or 1) > 256:
-        raise DeclarationError(f"queue {name!r}: batch_size is at most 10000, concurrency 1000 and processes 256")
+    for option, maximum in (("batch_size", 10_000), ("concurrency", 1000), ("processes", 256)):
+        size = getattr(options, option)
+        if size is not None and size > maximum:
+            raise DeclarationError(f"queue {name!r}: {option} is {size}; give at most {maximum}")
     if not options.thread_safe and (options.concurrency or 1) > 1:
         raise DeclarationError(
             f"queue {name!r}: thread_safe=False runs one job in each process; replace concurrency with processes"

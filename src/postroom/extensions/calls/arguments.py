@@ -213,7 +213,7 @@ class Arguments:
 
 
 class NamedArguments(Arguments):
-    """The parameters of a flow that has several."""
+    """The parameters of a flow that has several, or of a periodic flow whose only one has a default."""
 
     kind = "flow"
 
