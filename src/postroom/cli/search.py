@@ -34,7 +34,7 @@ from postroom.operate.events.search import (
     SearchResult,
     search_events,
 )
-from postroom.operate.events.words import state_of
+from postroom.operate.events.words import state_of, word
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
@@ -45,6 +45,8 @@ from .recording import add_reason, record
 
 MAX_SELECTED = 1_000_000
 MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows the full error
+OUTCOMES = {word(outcome): outcome for outcome in ATTEMPT_OUTCOMES}
+"""The stored outcomes by their words. ``--outcome`` accepts both."""
 
 
 def add_arguments(parser: Any) -> None:
@@ -59,9 +61,9 @@ def add_arguments(parser: Any) -> None:
     )
     parser.add_argument(
         "--outcome",
-        choices=ATTEMPT_OUTCOMES,
-        help="only finished attempts with this outcome; consumed means succeeded, buried means dead, and "
-        "failed includes buried",
+        type=word,
+        choices=list(OUTCOMES),
+        help="only finished attempts with this outcome; failed includes dead",
     )
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
     parser.add_argument(
@@ -91,7 +93,8 @@ def run(args: Any) -> int:
     if args.queue:
         require_queue(broker, args.queue)
     states = ("finished",) if args.outcome or args.release else tuple(args.state or SEARCH_STATES)
-    query = SearchQuery(args.text.strip(), args.queue, states, args.name, args.outcome or "", release=args.release)
+    outcome = OUTCOMES.get(args.outcome, "")
+    query = SearchQuery(args.text.strip(), args.queue, states, args.name, outcome, release=args.release)
     if args.action:
         return _act(broker, query, args)
     result = search_events(broker, query, args.n, args.timeout)

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from postroom import Bury, job
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.segments import GapRow
+from postroom.cli.main import main
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.extensions.results.results import results_of
@@ -268,3 +270,32 @@ def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(loc
         broker.close()
         consumer.terminate()
         consumer.communicate(timeout=PATIENCE)
+
+
+def test_a_story_that_has_its_first_attempt_lacks_nothing_from_before_the_history(broker: Broker) -> None:
+    waiting = event({})
+    broker.publish("orders", [waiting], 0, PATIENCE)
+    store = store_of(broker)
+    attempts = [
+        RecordedAttempt("orders", f"from-{number}", time.time(), 0.1, "consumed", number) for number in (1, 2)
+    ]
+    store.append(store.pack(attempts), [GapRow("consumer", time.time(), time.time(), "", "orders")])
+
+    def lacks_its_start(event_id):
+        return any("does not reach back" in gap for gap in event_story(broker, "orders", event_id, PATIENCE).gaps)
+
+    assert [lacks_its_start(event_id) for event_id in (waiting.id, "from-1", "from-2")] == [False, False, True]
+
+
+@pytest.mark.usefixtures("own_registry")
+@pytest.mark.parametrize(("outcome", "found"), [("succeeded", 1), ("consumed", 1), ("dead", 2), ("buried", 2)])
+def test_an_outcome_is_given_by_its_word_or_its_stored_name(postroom, capsys, outcome, found):
+    @job
+    def charge(is_covered: bool) -> None:
+        if not is_covered:
+            raise Bury("no money")
+
+    charge.enqueue_many([(True,), (False,), (False,)])
+    postroom.drain(raises=False)
+    assert main(["search", "--outcome", outcome, "--json"]) == 0
+    assert len(capsys.readouterr().out.splitlines()) == found

@@ -555,10 +555,15 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
     return hit
 
 
-def history_gaps(broker: Broker, queues: list[str] | None, since: float | None) -> list[str]:
+def history_gaps(
+    broker: Broker, queues: list[str] | None, since: float | None, knows_start: bool = False
+) -> list[str]:
     """Returns sentences about the periods after ``since`` that the history lacks for these queues, or for any: the
-    first period, the latest ``MAX_GAPS``, and the number of the others."""
+    first period, the latest ``MAX_GAPS``, and the number of the others. ``knows_start`` leaves out the time before
+    the history begins."""
     gaps = sorted(store_of(broker).gaps(queues, since or 0.0), key=lambda gap: gap.since)
+    if knows_start:
+        gaps = [gap for gap in gaps if gap.kind != "before"]
     sentences = []
     for gap in gaps[:1] + gaps[1:][-MAX_GAPS:]:
         if gap.kind == "pending":

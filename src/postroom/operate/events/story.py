@@ -70,7 +70,7 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
     facts = locate(broker, queue, event)
     story.outcome = facts.outcome
     hits = _unfinished_hits(broker, story, facts, seconds / 4)
-    _add_attempts(broker, story, hits)
+    _add_attempts(broker, story, facts, hits)
     if facts.stored is not None:
         story.is_flow |= facts.stored.is_flow
         if facts.state is EventState.DONE and facts.error:
@@ -111,12 +111,13 @@ def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, secon
     return [hit_of(story.queue, found)]
 
 
-def _add_attempts(broker: Broker, story: EventStory, hits: list[SearchHit]) -> None:
+def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: list[SearchHit]) -> None:
     try:
         attempts = store_of(broker).find(id=story.id, queues=[story.queue], limit=MAX_ATTEMPTS)
         published = [attempt.published for attempt in attempts if attempt.published]
         published += [hit.published for hit in hits if hit.published]
-        story.gaps += history_gaps(broker, [story.queue], created(story.id) or min(published, default=None))
+        since = created(story.id) or min(published, default=None)
+        story.gaps += history_gaps(broker, [story.queue], since, knows_start=_knows_start(facts, attempts))
     except PostroomError as error:
         story.gaps.append(f"Its attempts could not be read from the history: {error}")
         return
@@ -132,6 +133,16 @@ def _add_attempts(broker: Broker, story: EventStory, hits: list[SearchHit]) -> N
         story.is_flow |= bool(attempt.ending)
         story.published = attempt.published or story.published
         story.parent = attempt.parent_queue, attempt.parent_id
+
+
+def _knows_start(facts: EventFacts, attempts: list[RecordedAttempt]) -> bool:
+    """Returns whether the event's first attempt is recorded or still to come. ``attempts`` are latest first. A flow
+    counts its attempts again whenever it resumes, so its start is not recognised."""
+    if facts.stored is not None and facts.stored.is_flow:
+        return False
+    if attempts:
+        return attempts[-1].attempt == 1
+    return facts.attempt == 1 and facts.state in (EventState.READY, EventState.DELAYED, EventState.RUNNING)
 
 
 def _final_hits(story: EventStory, facts: EventFacts) -> list[SearchHit]:
