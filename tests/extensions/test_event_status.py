@@ -200,7 +200,7 @@ def test_ids_that_no_event_can_have(postroom: Room) -> None:
         assert event_status(exports, event_id).state == "unknown"
         assert cancel_event(exports, event_id) is False
     for ask in (event_status, cancel_event):
-        with pytest.raises(PostroomError, match="event_id 7 for queue 'exports'"):
+        with pytest.raises(PostroomError, match="the id 7 for queue 'exports'"):
             ask(exports, 7)
 
 

@@ -11,7 +11,7 @@ from postroom.extend import Attempt, Extension, Handler, current
 
 
 def init_app(app: Flask) -> None:
-    """Gives each event a new app context of ``app``, so that its teardown functions run after each event. Middleware,
+    """Gives each job a new app context of ``app``, so that its teardown functions run after each job. Middleware,
     functions of ``on_buried``, the start and the end of lifespans, and a handler's ``start`` and ``stop`` get one
     too.
 

@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 
 def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
-    """Makes this the application's database. From then on a publish without ``connection=`` joins the session that
+    """Makes this the application's database. From then on an enqueue without ``connection=`` joins the session that
     its request, task or handler has open, and ``configure(broker="database")`` means this database.
 
     It connects to nothing, and a later call replaces the earlier one.
@@ -61,7 +61,7 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
             sessions of its engine count, also those that no factory has made.
         other: For an application that has both, the blocking counterpart of an async source. Without one, Postroom's
             own threads connect with the async engine's URL, but without its ``connect_args``.
-        app: The application of FastAPI or Starlette, so that Postroom can store a request's events before its
+        app: The application of FastAPI or Starlette, so that Postroom can store a request's jobs before its
             response starts. A Flask application is needed only if ``db`` serves several.
 
     Raises:

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 def current_session() -> Session:
     """Returns the session of the running ``once=True`` handler, or of the function that ``run.once`` has called. Its
-    transaction also records the event, and is committed when the function returns. ``commit()`` and ``rollback()``
+    transaction also records the job, and is committed when the function returns. ``commit()`` and ``rollback()``
     may be called earlier, and act on a savepoint.
 
     Raises:

@@ -12,9 +12,9 @@ class RetryRule(Struct, frozen=True):
     """Overrides a queue's retries for one exception: ``retry_rules={TheError: RetryRule(max_attempts=1)}``.
 
     Args:
-        max_attempts: Replaces that of the ``Queue``. With 1, the event is not retried.
+        max_attempts: Replaces that of the ``Queue``. With 1, the job is not retried.
         backoff: Replaces that of the ``Queue``.
-        drop: The event is acknowledged and logged, as after ``Drop``. It cannot be combined with the other two.
+        drop: The job is discarded and logged, as after ``Drop``. It cannot be combined with the other two.
     """
 
     max_attempts: int | None = None

@@ -36,7 +36,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Tick(Struct, frozen=True):
-    """The payload of a scheduled event.
+    """The payload that a schedule gives to a handler of ``assign_queue``.
 
     Attributes:
         due: The time for which it was scheduled, in UTC.

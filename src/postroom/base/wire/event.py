@@ -40,7 +40,7 @@ class Event(Struct, frozen=True):
         id: The id that the publish has returned.
         queue: The name of its queue.
         attempt: The number of this attempt, 1 at first.
-        headers: The publisher's own headers, without Postroom's.
+        headers: The application's own headers, without Postroom's.
         published: When it was published, in seconds since the epoch.
         first_failed: When it first failed, in seconds since the epoch, or None.
     """

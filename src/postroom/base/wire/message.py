@@ -121,7 +121,8 @@ def check_id(queue: str, event_id: str) -> None:
     text = isinstance(event_id, str)
     if not text or not 0 < len(event_id) <= 128 or not event_id.isprintable() or _length(event_id) > 255:
         raise PostroomError(
-            f"event_id {event_id!r:.130} for queue {queue!r}: 1 to 128 printable characters, 255 bytes at most"
+            f"the id {event_id!r:.130} for queue {queue!r} is invalid: give a str of 1 to 128 printable characters, "
+            "255 bytes at most"
         )
 
 

@@ -19,22 +19,22 @@ from .generators import is_a, name_of
 
 
 class DeadLetter(Letter, frozen=True):
-    """An event that has failed permanently. Times are in seconds since the epoch. Unknown values are 0, None or
+    """A job that has failed permanently. Times are in seconds since the epoch. Unknown values are 0, None or
     empty.
 
     Attributes:
         queue: The name of its queue.
-        id: The event's id.
-        name: The name that the publisher has given, or empty.
+        id: The job's id.
+        name: The name with which it was enqueued, or empty.
         step: The step of a flow that has failed, or empty.
-        body: The payload as it was published.
-        headers: The publisher's own headers.
+        body: The payload as it was enqueued.
+        headers: The application's own headers.
         reason: Why it is a dead letter, as a sentence.
         traceback: Empty unless the handler raised an exception.
         attempts: How many attempts failed.
         crashes: How many attempts ended the handler's process.
         host: Where it became a dead letter.
-        published: When it was published.
+        published: When it was enqueued.
         first_failed: When it first failed.
         died: When it became a dead letter.
     """
@@ -59,16 +59,16 @@ F = TypeVar("F", bound=OnBuried)
 
 
 def on_buried(function: F) -> F:
-    """Registers a function that is called when a consumer makes an event of any queue a dead letter. Declare it where
-    the handlers are declared.
+    """Registers a function that is called when a worker makes a job of any queue a dead letter. Declare it where
+    the jobs are declared.
 
-    It runs in a separate process, and the dead letter waits up to 10 seconds for it. If the consumer is killed
-    meanwhile, the event runs again. The function may run twice for an event, so make it idempotent. What it raises is
+    It runs in a separate process, and the dead letter waits up to 10 seconds for it. If the worker is killed
+    meanwhile, the job runs again. The function may run twice for a job, so make it idempotent. What it raises is
     logged.
 
     If it takes longer than 10 seconds, including the start of the application's lifespans, its process is killed. A
-    call is also lost if 1,000 events already wait for it, or if the consumer exits at that moment; the log
-    names the event. Flows and kept results do not depend on this call.
+    call is also lost if 1,000 jobs already wait for it, or if the worker exits at that moment; the log
+    names the job. Flows and kept results do not depend on this call.
 
     Args:
         function: A plain or async function that takes a ``DeadLetter``.

@@ -98,7 +98,7 @@ def lifespan(
     source: Callable[[Any, Any, Any], Awaitable[None]], /, *, timeout: Duration = ...
 ) -> Lifespan[dict[str, Any]]: ...
 def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT) -> Lifespan[Any]:
-    """Declares resources that each process of workers opens before its first event, and closes at a normal stop.
+    """Declares resources that each process of a worker opens before its first job, and closes at a normal stop.
 
     If the same line declares it again, as an application factory does, the later declaration replaces the earlier.
 
@@ -106,7 +106,7 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
         source: A plain or async generator function without arguments that yields once, a function that returns an
             async context manager, or an ASGI application, whose own lifespan is then used. An async one runs on the
             event loop of the async handlers, and a plain one on the main thread.
-        timeout: If the start takes longer than this, or raises, the process takes no events and is started
+        timeout: If the start takes longer than this, or raises, the process takes no jobs and is started
             again.
 
     Returns:

@@ -52,7 +52,7 @@ def around_consume(function: F) -> F:
 
 
 def around_publish(function: AroundPublish) -> AroundPublish:
-    """Registers middleware that runs around each publish in this process.
+    """Registers middleware that runs around each enqueue in this process.
 
     Args:
         function: A generator function that takes the queue's name and a list of messages, and yields once. Before

@@ -236,11 +236,11 @@ def configure(
         secrets: An INI file whose section ``[secrets]`` has ``rabbitmq_password`` or ``postgresql_password``, or a
             file that is the password in one line.
         app: The module that declares queues and handlers, for commands.
-        publish_timeout: The seconds that a publish waits for the broker, 5 by default.
+        publish_timeout: The seconds that an enqueue waits for the broker, 5 by default.
         management: The URL of RabbitMQ's management API, which tells commands more than AMQP does.
         outbox: The function that connects to the database of the outbox, ``"shop.database:connect"``, for
             ``postroom relay``.
-        programs: What ``postroom run`` starts beside the consumers: ``{"web": "python manage.py runserver"}``.
+        programs: What ``postroom run`` starts beside the workers: ``{"web": "python manage.py runserver"}``.
         live_secret: Signs the tokens of browsers that receive live events.
         live_url: Where browsers find the live server, ``"/live/"`` by default. ``":8001/live/"`` is a port of the
             page's own host.

@@ -106,7 +106,8 @@ def job(name: Any = None, **options: Any) -> Any:
         max_crashes: The job becomes a dead letter after it has crashed this many processes. A kill at the time limit
             counts only towards ``max_attempts``. The default is 3.
         timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
-            the job. If it does not end, its process is killed, by default 8 seconds later. The default is 300.
+            the job, or an async job's task is cancelled. If it does not end, its process is killed, by default 8
+            seconds later. The default is 300.
         keep_results: The seconds for which the job's result, which must be JSON, and its output are kept: in the
             broker, or with RabbitMQ in the application's database. By default they are not kept.
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one job,

@@ -64,7 +64,7 @@ class ScheduleInfo(ResponseStruct, frozen=True):
 
 class Schedules:
     """Manages the schedules that a program sets at run time, such as one for each user. Create it in a module with
-    your jobs, because it declares the queue ``postroom.schedules``, whose consumers enqueue them.
+    your jobs, because it declares the queue ``postroom.schedules``, whose workers enqueue them.
 
     A change joins the caller's transaction as ``enqueue`` does. Outside one, every call sees it once it has returned.
 

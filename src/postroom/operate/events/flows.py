@@ -54,9 +54,9 @@ class Flow(Struct):
 
     Attributes:
         queue: The name of its queue.
-        id: The id of the event that started it.
-        state: ``dead``, ``waiting``, ``running``, ``sleeping``, ``done`` or ``cancelled``. A running flow has an
-            event, which is ready, is held by a consumer, or waits for its next attempt.
+        id: The id that ``enqueue`` has returned.
+        state: ``dead``, ``waiting``, ``running``, ``sleeping``, ``done`` or ``cancelled``. A running flow has a
+            job, which is ready, is held by a worker, or waits for its next attempt.
         since: When it came into this state, in seconds since the epoch; None if it has done no step.
         step: The step that it waits for or, if it is running, the latest one.
         notification: The notification that it waits for.
@@ -115,7 +115,7 @@ def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
 
     Args:
         queue: The flow, its ``Queue``, or the queue's name.
-        flow_id: The id of the event that started the flow.
+        flow_id: The id that the flow's ``enqueue`` has returned.
         step: The step's name, as ``postroom flows`` shows it.
 
     Raises:

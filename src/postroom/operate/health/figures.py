@@ -19,20 +19,20 @@ class QueueFigures(Struct, frozen=True):
 
     Attributes:
         queue: The queue's name.
-        ready: How many events wait for a worker.
-        in_hand: How many events consumers hold.
-        running: The event that has run for longest, with its id as ``event`` and its run time as ``seconds``.
-        consumers: How many consumers serve the queue.
-        delayed: How many events are not due yet.
-        put_off: How many events the queue's limits have postponed.
+        ready: How many jobs wait for a worker.
+        in_hand: How many jobs workers hold.
+        running: The job that has run for longest, with its id as ``event`` and its run time as ``seconds``.
+        consumers: How many workers serve the queue.
+        delayed: How many jobs are not due yet.
+        put_off: How many jobs the queue's limits have postponed.
         dead: The number of dead letters.
-        oldest: The age of the oldest ready event.
-        rate: How many events a second have recently left the queue.
-        time_to_clear: The estimated time until the ready events are done, if nothing new comes.
+        oldest: The age of the oldest ready job.
+        rate: How many jobs a second have recently left the queue.
+        time_to_clear: The estimated time until the ready jobs are done, if nothing new comes.
         paused: Whether the queue is paused.
-        outbox: How many events wait in an outbox.
+        outbox: How many jobs wait in an outbox.
         outbox_oldest: How long the oldest of those has waited.
-        waiting_flows: How many flows wait for their steps or a notification, and so have no event.
+        waiting_flows: How many flows wait for their steps or a notification, and so have no job.
     """
 
     queue: str
@@ -55,7 +55,7 @@ class QueueFigures(Struct, frozen=True):
 def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     """Returns the metrics that ``postroom queues`` shows, as a ``QueueFigures`` for each queue's name.
 
-    If a consumer does not answer, this takes 2 seconds. It imports the application's handlers and Celery's tasks if
+    If a worker does not answer, this takes 2 seconds. It imports the application's handlers and Celery's tasks if
     only they can say which queues there are.
 
     Args:
