@@ -30,6 +30,7 @@ def caller(request, tmp_path):
         yield its
 
 
+@pytest.mark.parametrize("caller", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_revoking_and_inspecting(caller, caplog):
     inspect = app.control.inspect()
     assert inspect.ping() is None

@@ -7,7 +7,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import assume, given
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from postroom import Queue, Tick, assign_queue, cron
@@ -17,6 +17,7 @@ from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
 from postroom.operate.health.doctor import diagnose_application
+from tests import long_runs
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -91,6 +92,7 @@ CLOCK_CHANGES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("timezone", "change"), CLOCK_CHANGES)
+@settings(max_examples=long_runs.size(30, 1000))
 @given(
     seconds=st.lists(st.integers(0, 59), min_size=1, max_size=3, unique=True).map(sorted),
     minute=st.sampled_from(["0,30", "*/20", "5-55/25"]) | st.integers(0, 59),

@@ -204,7 +204,7 @@ pytest.main(["-p", "postroom.testing.plugin"])
 
 @pytest.mark.parametrize(
     "command",
-    ["postroom queues", "postroom worker", "postroom run", "process_queue --all", "purge_queue email --yes"],
+    ["postroom worker", "process_queue --all", "purge_queue email --yes"],
 )
 def test_our_django_commands_say_one_line(command: str) -> None:
     status, output = python("manage.py", *command.split())

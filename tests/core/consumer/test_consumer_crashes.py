@@ -192,6 +192,7 @@ os._exit(0)
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_a_suspect_that_comes_back_without_having_started_is_not_blamed(anywhere: Stage) -> None:
     stage = anywhere
     stage.publish("plain", {"n": 1}, headers={h.CRASHES: 1})  # one more crash would bury it
@@ -202,7 +203,17 @@ def test_a_suspect_that_comes_back_without_having_started_is_not_blamed(anywhere
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("flags", [(), ("--in-process",)], ids=["executor", "in process"])
+@pytest.mark.parametrize(
+    ("anywhere", "flags"),
+    [
+        ("sqlite", ()),
+        ("sqlite", ("--in-process",)),
+        pytest.param("postgresql", ("--in-process",), marks=pytest.mark.postgres),
+        pytest.param("rabbitmq", (), marks=pytest.mark.rabbitmq),
+    ],
+    indirect=["anywhere"],
+    ids=["sqlite-executor", "sqlite-in process", "postgresql-in process", "rabbitmq-executor"],
+)
 def test_a_suspect_whose_consumer_dies_while_it_runs_is_blamed(anywhere: Stage, flags: tuple[str, ...]) -> None:
     stage = anywhere
     (bad,) = stage.publish("plain", {"do": "gate", "n": 1}, headers={h.CRASHES: 1})

@@ -121,6 +121,7 @@ def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_what_is_buried_is_told_too(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:
@@ -191,6 +192,7 @@ def test_a_late_reply_is_dropped(stage: Stage) -> None:
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_an_ordinary_event_gets_no_reply_and_may_return_what_it_likes(stage: Stage) -> None:
     queue_json_publish("asks", {"do": "object", "n": 1})
     (bad,) = stage.publish("asks", {"do": "fail"})

@@ -15,6 +15,9 @@ APP = "tests.apps.ordered"
 QUEUES = ("ordered", "ordered_threads")
 
 
+on_sqlite = pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
+
+
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     """A stage on each broker, its queues empty."""
@@ -114,6 +117,7 @@ def test_several_in_hand_when_an_executor_dies(simulated: SimulatedStage) -> Non
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None:
     for key in "ab":
         publish(stage, "ordered", key, {"n": f"{key}-0", "do": "gate"}, *({"n": f"{key}-{n}"} for n in range(1, 20)))
@@ -145,9 +149,9 @@ def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_place(stage: Stage) -> None:
-    if stage.url.startswith("amqp"):
-        pytest.skip("RabbitMQ cannot count these in their place")
+    """RabbitMQ cannot count these in their place."""
     (bad, _) = publish(stage, "ordered", "a", {"n": "a-0", "do": "fail for long"}, {"n": "a-1"})
     for _ in range(2):
         consumer = stage.consumer("--queue", "ordered", app=APP)
@@ -161,6 +165,7 @@ def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_pla
 
 
 @pytest.mark.medium
+@on_sqlite
 def test_a_pause_and_a_resume_keep_the_order(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     consumer = stage.consumer("--queue", "ordered", app=APP)
@@ -184,10 +189,9 @@ def test_in_process(simulated: SimulatedStage) -> None:
 
 
 @pytest.mark.slow
+@on_sqlite
 def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stage: Stage) -> None:
     """Not on RabbitMQ, where no note can be made of it in its place: there it runs alone, again and again."""
-    if stage.url.startswith("amqp"):
-        pytest.skip("RabbitMQ cannot count these in their place")
     (bad,) = publish(stage, "ordered", "a", {"n": "a-0", "do": "kill all"})
     publish(stage, "ordered", "a", {"n": "a-1"})
     publish(stage, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})

@@ -25,6 +25,7 @@ def let_times_pass(stage: Stage, times: int = 15) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_a_hang_and_a_pause_leave_no_backlog_and_the_schedule_goes_on(anywhere: Stage) -> None:
     stage, prefix = anywhere, new_queue()
     queue = f"{prefix}-often"

@@ -10,6 +10,7 @@ import pytest
 from postroom.base.wire.headers import STARTED
 from postroom.core.consumer.orphans import LOST_AFTER, STREAM
 from testbed.proxy import Proxy
+from tests import long_runs
 from tests.celery.shop import Shop
 from tests.celery.simulated_tasks import QUEUE, Tasks
 
@@ -95,7 +96,7 @@ def test_it_is_lost_when_the_reports_end(simulated):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(long_runs.size(2, 12)))
 def test_outages_lose_and_repeat_no_task(simulated, seed):
     tasks, chance = Tasks(simulated), random.Random(seed)
     ids = [f"t{number}" for number in range(150)]
@@ -114,9 +115,8 @@ def test_outages_lose_and_repeat_no_task(simulated, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("project", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_on_a_server_an_orphan_finishes_or_is_terminated_or_crashes(project):
-    if project.broker.startswith("sqlite"):
-        pytest.skip("a file has no connection to lose")
     shop = Shop(
         project,
         """

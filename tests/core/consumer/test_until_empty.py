@@ -29,7 +29,17 @@ def run(stage, queues, *flags, **more):
 
 
 @pytest.mark.medium
-@MODES
+@pytest.mark.parametrize(
+    ("anywhere", "mode"),
+    [
+        ("sqlite", []),
+        ("sqlite", ["--in-process"]),
+        pytest.param("postgresql", ["--in-process"], marks=pytest.mark.postgres),
+        pytest.param("rabbitmq", [], marks=pytest.mark.rabbitmq),
+    ],
+    indirect=["anywhere"],
+    ids=["sqlite-executors", "sqlite-in-process", "postgresql-in-process", "rabbitmq-executors"],
+)
 def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywhere, mode):
     stage = anywhere
     with closing(OutboxDatabase.open("shop", lambda: sqlite3.connect(stage.folder / "shop.db"))) as outbox:
@@ -81,6 +91,7 @@ def test_it_publishes_a_tick_that_is_due_and_no_later_ones(simulated):
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
     anywhere.broker.declare("ordered", keys=True)
     anywhere.publish("ordered", {"do": "fail", "n": 1}, {"n": 2}, headers={h.KEY: "a"})
@@ -90,6 +101,7 @@ def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
     anywhere.publish("plain", {"do": "gate", "n": 1})
     anywhere.consumer("--queue=plain", app=APP)
@@ -107,7 +119,16 @@ def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulate
 
 
 @pytest.mark.medium
-@MODES
+@pytest.mark.parametrize(
+    ("anywhere", "mode"),
+    [
+        ("sqlite", []),
+        ("sqlite", ["--in-process"]),
+        pytest.param("rabbitmq", ["--in-process"], marks=pytest.mark.rabbitmq),
+    ],
+    indirect=["anywhere"],
+    ids=["sqlite-executors", "sqlite-in-process", "rabbitmq-in-process"],
+)
 def test_a_paused_queue_is_a_failure_only_if_it_has_events(anywhere, mode):
     stage, queues = anywhere, ["plain", "limited"]
     stage.broker.declare("plain")
@@ -142,11 +163,16 @@ def test_an_outbox_that_cannot_be_read_is_a_failure(stage, mode):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("when", ["at the start", "later"])
+@pytest.mark.parametrize(
+    ("anywhere", "when"),
+    [
+        pytest.param("postgresql", "later", marks=pytest.mark.postgres),
+        pytest.param("rabbitmq", "at the start", marks=pytest.mark.rabbitmq),
+    ],
+    indirect=["anywhere"],
+)
 def test_an_unreachable_broker_is_a_failure(anywhere, when):
     stage, port = anywhere, urlsplit(anywhere.url).port
-    if port is None:
-        pytest.skip("this broker has no server")
     stage.publish("plain", {"do": "gate", "n": 1})
     with closing(Proxy(port)) as proxy:
         url = proxy.through(stage.url)

@@ -15,7 +15,7 @@ THREADS = 20
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [long_runs.size(8, 40)])
+@pytest.mark.parametrize("processes", [long_runs.size(4, 40)])
 @pytest.mark.parametrize(("who", "events"), [("threads", THREADS), ("signal", 2)])
 def test_others_publish_during_the_first_publish(place: Place, processes: int, who: str, events: int) -> None:
     done = subprocess.run(

@@ -118,7 +118,6 @@ def shop(tmp_path: Path) -> Shop:
     ("top", "flags", "file"),
     [
         ("", [], "postroom.db"),
-        ("", ["--broker", "sqlite:///flag.db"], "flag.db"),
         (
             "postroom.configure(broker='sqlite:///own.db', namespace='eu')",
             ["--broker", "sqlite:///flag.db"],

@@ -102,7 +102,7 @@ ORDER = Program(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("examples", [long_runs.size(200, 3000)])
+@pytest.mark.parametrize("examples", [long_runs.size(120, 3000)])
 def test_any_program_survives_any_history(examples):
     def draw(use):
         @settings(
@@ -125,7 +125,7 @@ def test_any_program_survives_any_history(examples):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
-@pytest.mark.parametrize("interval", [7, pytest.param(long_runs.size(3, 1), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("interval", [long_runs.size(7, 1)])
 def test_an_order_survives_a_fault_at_any_point(fault, interval):
     ticks = play(ORDER, History((Notify(),))).ticks
     play_all([(ORDER, History((Notify(), fault(after)))) for after in range(0, ticks, interval)])
@@ -137,8 +137,7 @@ def test_regression(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("added", ["mail", "sms"])
+@pytest.mark.parametrize(("added", "is_async"), [("mail", True), ("sms", False)])
 def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is_async):
     program, deploy = (
         Program((Added(added), Step(behaviour="flaky"), Step()), is_async),

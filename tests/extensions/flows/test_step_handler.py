@@ -3,7 +3,7 @@
 import importlib
 import time
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, product
 
 import pytest
 from sqlalchemy import create_engine, text
@@ -56,11 +56,17 @@ def test_no_option_is_left_out():
     assert EXPECTED.keys() - {"killed"} | TESTED_BELOW | OF_THE_QUEUE | OF_KEYS == JobOptions.__optional_keys__
 
 
-@pytest.mark.parametrize(
-    "way", [way if way in ("enqueue", "step") else pytest.param(way, marks=pytest.mark.medium) for way in WAYS]
-)
-@pytest.mark.parametrize("shared", ["", "_shared"], ids=["own", "shared"])
-@pytest.mark.parametrize("option", EXPECTED)
+def cases():
+    """Every way publishes to the job's queue. So most are tried only with a failure, and with each kind of key."""
+    for option, shared, way in product(EXPECTED, ["", "_shared"], WAYS):
+        name = f"{option}{shared}-{way}"
+        if way in ("enqueue", "step"):
+            yield pytest.param(option, shared, way, id=name)
+        elif option + shared in ("max_attempts", "timeout_shared", "limit_by_shared", "order_by"):
+            yield pytest.param(option, shared, way, id=name, marks=pytest.mark.medium)
+
+
+@pytest.mark.parametrize(("option", "shared", "way"), list(cases()))
 def test_an_option_holds_however_the_job_is_called(simulated, option, shared, way):
     app, name = importlib.import_module(APP), option + shared
     calls, shows, error = EXPECTED[option]

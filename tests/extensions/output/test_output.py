@@ -368,6 +368,7 @@ def test_a_reader_follows_a_running_job_through_a_crash(anywhere, saas):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
 def test_many_readers_get_everything_and_a_wrong_id_does_not_wait_for_ever(anywhere, saas, monkeypatch):
     anywhere.consumer("--all", app=SAAS)
     event_id = saas.count.enqueue(2000)

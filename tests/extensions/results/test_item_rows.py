@@ -12,6 +12,7 @@ from postroom.brokers.connect import connect
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
 from postroom.extensions.results.states import StepState
+from tests import long_runs
 
 pytestmark = pytest.mark.parametrize(
     "project", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
@@ -52,7 +53,7 @@ def in_tasks(tables, keys):
 @pytest.mark.parametrize("add_all", [in_threads, in_tasks])
 def test_the_last_items_wake_the_flow_and_no_earlier_one_does(tables, add_all):
     dice = random.Random(1)
-    for flow in map(str, range(30)):
+    for flow in map(str, range(long_runs.size(12, 100))):
         keys = started(tables[0], flow, dice.choice([1, 2, 3, 16, 64, 65, 130]))
         dice.shuffle(keys)
         last = dice.randint(1, min(len(keys), 8))

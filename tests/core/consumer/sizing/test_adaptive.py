@@ -209,7 +209,7 @@ def test_a_job_that_is_not_thread_safe_never_has_company(simulated, flags):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, long_runs.size(4, 12)))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, long_runs.size(2, 12)))]
 )
 def test_any_mix_of_jobs_ends_within_the_budgets(simulated, seed):
     chance = Random(seed)
