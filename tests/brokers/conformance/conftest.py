@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from postroom.brokers.base import Broker
+from tests import long_runs
 from tests.brokers.conformance.site import SITES, Site, new_queue
 
 SERVERS = {"rabbitmq": "rabbit_node", "postgresql": "postgres_server", "pgbouncer": "bouncer"}
@@ -13,9 +14,22 @@ MARKS = {
     "postgresql": [pytest.mark.postgres],
     "pgbouncer": [pytest.mark.postgres, pytest.mark.slow],
 }
+SAME_BEHIND_A_POOLER = {"deploys", "interrupted", "keys", "limits", "reading", "urgent"}
+"""A pooler changes how sessions connect, wake and die, which other files test. These use it only in a long run."""
 
 
-@pytest.fixture(scope="module", params=[pytest.param(name, marks=MARKS.get(name, [])) for name in SITES])
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "shared_site" not in metafunc.fixturenames:
+        return
+    names = list(SITES)
+    topic = metafunc.definition.path.stem.removeprefix("test_promises_")
+    if topic in SAME_BEHIND_A_POOLER and not long_runs.IS_LONG:
+        names.remove("pgbouncer")
+    sites = [pytest.param(name, marks=MARKS.get(name, [])) for name in names]
+    metafunc.parametrize("shared_site", sites, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module")
 def shared_site(request: pytest.FixtureRequest) -> Iterator[Site]:
     server = [request.getfixturevalue(SERVERS[request.param])] if request.param in SERVERS else []
     site: Site = SITES[request.param](*server)

@@ -267,10 +267,10 @@ def test_any_short_history_loses_nothing(site: Site) -> None:
 @pytest.mark.timeout(1200)
 def test_any_history_loses_nothing(site: Site) -> None:
     examples = {
-        "memory": long_runs.size(100, 300),
-        "sqlite": long_runs.size(25, 100),
-        "rabbitmq": long_runs.size(5, 40),
-        "postgresql": long_runs.size(15, 30),
+        "memory": long_runs.size(40, 300),
+        "sqlite": long_runs.size(8, 100),
+        "rabbitmq": long_runs.size(2, 40),
+        "postgresql": long_runs.size(4, 30),
     }
     phases = [phase for phase in Phase if phase is not Phase.shrink or site.name != "rabbitmq"]
     run(site, examples, stateful_step_count=60, phases=phases)

@@ -7,8 +7,6 @@ import time
 from collections import Counter
 from types import FrameType
 
-import pytest
-
 from postroom.brokers.base import Broker
 from postroom.errors import NotPublished
 from testbed.waiting import PATIENCE, eventually
@@ -33,8 +31,9 @@ def typical(broker: Broker, queue: str) -> float:
     return statistics.median(took)
 
 
-@pytest.mark.parametrize("times", [200, pytest.param(long_runs.size(1000, 20_000), marks=pytest.mark.slow)])
-def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue: str, times: int) -> None:
+def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue: str) -> None:
+    times = long_runs.size(200, 20_000)
+
     def publish_amid_signals() -> None:
         broker = site.broker()
         longest = 1.5 * typical(broker, queue)

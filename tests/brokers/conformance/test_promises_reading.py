@@ -15,6 +15,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
 from postroom.errors import BrokerError
 from testbed.waiting import PATIENCE, eventually
+from tests import long_runs
 from tests.brokers.conformance.site import Site, ids, letters
 
 DELAYS = (600, 5000, 5000, 90_000)
@@ -174,7 +175,7 @@ def steps(draw: random.Random, readers: int) -> list[list[Reading]]:
     return drawn
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", range(1, 1 + long_runs.size(1, 2)))
 @pytest.mark.parametrize("readers", [1, 2], ids=["one reader", "two readers"])
 def test_reading_changes_nothing_and_misses_nothing(
     site: Site, broker: Broker, queue: str, readers: int, seed: int

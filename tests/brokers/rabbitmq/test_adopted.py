@@ -106,11 +106,9 @@ def test_a_publisher_declares_a_deleted_queue_as_it_was(stage: Stage, arguments:
 
 
 @pytest.mark.slow
-@either_form
-def test_an_event_that_kills_its_consumer_is_buried_and_no_other(
-    stage: Stage, arguments: dict[str, str] | None
-) -> None:
-    publish_the_old_way(stage, {"do": "kill all", "n": "bad"}, *({"n": n} for n in range(20)), arguments=arguments)
+def test_an_event_that_kills_its_consumer_is_buried_and_no_other(stage: Stage) -> None:
+    """A classic queue does not count deliveries, as a quorum queue does."""
+    publish_the_old_way(stage, {"do": "kill all", "n": "bad"}, *({"n": n} for n in range(20)))
     while not stage.dead("plain"):
         assert stage.ns("begin").count("bad") <= MAX_RUNS, stage.log()
         consumer = stage.consumer("--queue", "plain")

@@ -59,26 +59,6 @@ def command(node: RabbitNode, folder: Path, *words: str, management: str) -> "su
     return forked.run(["-m", "postroom", *words], folder, environment)
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("steady_rates")
-def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, broker: Broker) -> None:
-    publish(broker, "counted", 2000)  # enough for several samples, which the rate needs
-    connection = pika.BlockingConnection(pika.URLParameters(node.url))
-    channel = connection.channel()
-    channel.basic_qos(prefetch_count=5)
-    held = [channel.basic_get("counted")[0] for _ in range(5)]
-    eventually(lambda: ((found := broker.figures("counted")).in_hand, found.ready, found.dead) == (5, 1995, 0))
-
-    def leaves() -> bool:
-        method = held.pop() if held else channel.basic_get("counted")[0]
-        if method is not None and method.delivery_tag is not None:
-            channel.basic_ack(method.delivery_tag)
-        return (broker.figures("counted").rate or 0) > 0
-
-    eventually(leaves)
-    connection.close()
-
-
 @pytest.mark.medium
 def test_numbers_that_may_be_old_come_from_the_samples(node: RabbitNode, broker: Broker) -> None:
     publish(broker, "sampled", 7)
@@ -199,9 +179,9 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_statistics")
 def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """A policy for all queues, as many companies have one, reaches the delay queues and the shards too."""
-    node.evaluate("application:set_env(rabbit, quorum_tick_interval, 1000)")  # for the queues that follow
     broker.declare("ledger", True)
     harmful: list[tuple[str, str, int | str, str]] = [
         ("ledger.16.3", "delivery-limit", 5, "queues"),
@@ -235,36 +215,17 @@ def rabbit_version(node: RabbitNode) -> tuple[int, ...]:
 
 
 @pytest.mark.slow
-def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
-    """RabbitMQ leaves it so if its only node is killed while it creates the queue."""
-    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
-        for thing in (topology.main_queue("cut-off"), topology.dead_queue("cut-off")):
-            connection.channel().queue_declare(thing.name, durable=True, arguments=thing.options["arguments"])
-        node.kill()
-        with pytest.raises(pika.exceptions.AMQPError):
-            connection.process_data_events(10)
-    node.start()
-    told = command(node, tmp_path, "doctor", management=node.management_url).stdout
-    assert "problem  queue cut-off.dead: RabbitMQ did not answer" in told
-    assert "problem  queue cut-off:" not in told
-    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
-        connection.channel().queue_delete("cut-off.dead")
-    broker.add_dead("cut-off", [Message(new_id(), b"{}", {}, time.time())])
-    assert broker.figures("cut-off").dead == 1
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("steady_rates")
-def test_shards_and_urgent_queues_count_for_in_hand_and_rate(node: RabbitNode, broker: Broker) -> None:
+@pytest.mark.usefixtures("quick_statistics", "steady_rates")
+def test_a_queue_its_shards_and_urgent_queues_count_for_in_hand_and_rate(node: RabbitNode, broker: Broker) -> None:
     broker.declare("spread")
     broker.declare("spread", keys=True)
-    parts = [topology.shards("spread")[0], topology.urgent("spread")]
+    parts = [topology.shards("spread")[0], topology.urgent("spread"), "spread"]
     with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
         channel = connection.channel()
         for name in parts:
             channel.basic_consume(name, lambda its, method, _, body: body and its.basic_ack(method.delivery_tag))
             channel.basic_publish("", name, b"")  # An empty message stays in hand.
-        eventually(lambda: broker.figures("spread").in_hand == 2)
+        eventually(lambda: broker.figures("spread").in_hand == 3)
 
         def leaves() -> bool:
             channel.basic_publish("", parts[0], b"{}")

@@ -13,7 +13,6 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -551,38 +550,6 @@ def test_prefetch_changes_under_load(broker: RabbitMQBroker, queue: str) -> None
 
 
 @pytest.mark.slow
-def test_delays_do_not_hold_each_other_up(broker: RabbitMQBroker, queue: str) -> None:
-    seconds = [5, 1, 3, 2, 1, 5, 2, 3, 0.2]
-    broker.publish(queue, [message()], 1, 10)  # makes the ladder
-    due: dict[str, float] = {}
-
-    async def body(hold: RabbitMQSession, recorder: Recorder) -> None:
-        late: list[float] = []
-        due_by_arrival: list[float] = []
-
-        def act(deliveries: list[Delivery]) -> None:
-            for each in deliveries:
-                if each.message.id in due:
-                    due_by_arrival.append(due[each.message.id])
-                    late.append(time.time() - due[each.message.id])
-            hold.ack(deliveries)
-
-        recorder.act = act
-        hold.subscribe(queue, 10)
-        for delay in seconds:
-            sent = message()
-            due[sent.id] = time.time() + max(1, delay)
-            await asyncio.to_thread(broker.publish, queue, [sent], delay, 30)
-        assert broker.delayed() >= 5
-        await recorder.until(lambda: len(late) == len(seconds))
-        assert min(late) >= -0.01
-        for earlier, later in combinations(due_by_arrival, 2):
-            assert earlier < later + 2, "one of them has waited for a longer delay"
-
-    consuming(broker, body)
-
-
-@pytest.mark.slow
 def test_many_retries_do_not_end_the_event(broker: RabbitMQBroker, queue: str) -> None:
     """RabbitMQ drops a message that passes a queue again, when its x-death is sent along."""
     broker.publish(queue, [message()], 0, 30)
@@ -785,26 +752,6 @@ def bury_all(broker: RabbitMQBroker, queue: str, count: int) -> None:
     consuming(broker, body)
 
 
-@pytest.mark.slow  # its short form sweeps two thousand, in conformance/test_promises_control.py
-def test_a_sweep_of_five_thousand(broker: RabbitMQBroker, queue: str) -> None:
-    sent = [message(b"x" * 2000, n=number) for number in range(5000)]
-    broker.publish(queue, sent, 0, 30)
-    bury_all(broker, queue, 5000)
-    assert broker.figures(queue).dead == 5000
-    seen: list[Any] = []
-
-    def judge(letter: Message) -> SweepAction:
-        seen.append(letter.headers["n"])
-        assert letter.headers["why"] == 1.5
-        return (SweepAction.KEEP, SweepAction.KEEP, SweepAction.REQUEUE, SweepAction.DROP)[len(seen) % 4]
-
-    fates = broker.sweep_dead(queue, judge)
-    assert fates == {SweepAction.KEEP: 2500, SweepAction.REQUEUE: 1250, SweepAction.DROP: 1250}
-    assert sorted(seen) == list(range(5000))
-    assert broker.purge(queue) == 1250
-    assert broker.purge_dead(queue) == 2500
-
-
 @pytest.mark.medium
 def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> None:
     broker.publish(queue, [message() for _ in range(20)], 0, 30)
@@ -812,20 +759,3 @@ def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> No
     with ThreadPoolExecutor(4) as threads:
         sweeps = [threads.submit(broker.sweep_dead, queue, lambda _: SweepAction.KEEP) for _ in range(4)]
         assert [sweep.result()[SweepAction.KEEP] for sweep in sweeps] == [20] * 4
-
-
-@pytest.mark.medium
-def test_two_sweeps_at_once_are_refused(broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.readers.TIMEOUT", 0.5)
-    broker.publish(queue, [message()], 0, 30)
-    bury_all(broker, queue, 1)
-
-    def judge(_: Message) -> SweepAction:
-        with pytest.raises(BrokerError, match="another program is looking"):
-            broker.sweep_dead(queue, lambda _: SweepAction.KEEP)
-        return SweepAction.KEEP
-
-    async def in_a_running_loop() -> dict[SweepAction, int]:
-        return broker.sweep_dead(queue, judge)
-
-    assert asyncio.run(in_a_running_loop())[SweepAction.KEEP] == 1

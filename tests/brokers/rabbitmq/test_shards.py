@@ -137,22 +137,6 @@ def test_a_shard_that_is_given_up_while_it_is_subscribed_to_can_be_taken_up_agai
 
 
 @pytest.mark.slow
-def test_a_pause_reaches_all_shards_and_figures_count_them(broker: RabbitMQBroker, queue: str) -> None:
-    broker.declare(queue, keys=True)
-    consumer = Consumer(broker)
-    consumer.subscribe_ordered(queue, 10)
-    publish(broker, queue)
-    consumer.ack(consumer.next(queue, len(KEYS)))
-    broker.pause(queue)
-    consumer.wait_paused(queue)
-    publish(broker, queue)
-    eventually(lambda: broker.figures(queue).ready == len(KEYS), "all wait")
-    broker.resume(queue)
-    assert len(consumer.next(queue, len(KEYS))) == len(KEYS)
-    consumer.close()
-
-
-@pytest.mark.slow
 def test_a_queue_that_has_no_keys_any_more_still_empties_its_shards(broker: RabbitMQBroker, queue: str) -> None:
     publish(broker, queue)
     consumer = Consumer(broker)

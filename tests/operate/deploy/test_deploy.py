@@ -279,13 +279,11 @@ def test_what_cannot_be_deployed_is_an_error(local: Project) -> None:
     assert "no queue of shop has a job or a handler" in local.command("deploy", "cron").err
 
 
+@pytest.mark.parametrize("project", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_supervisord_runs_it_and_restarts_it_without_loss(project: Project, supervisor: None) -> None:
-    if project.broker.startswith("amqp"):
-        secret = project.folder / "secret"
-        secret.write_text("guest")
-        passed_on(
-            project, POSTROOM_BROKER=project.broker.replace("guest:guest@", "guest@"), POSTROOM_SECRETS=str(secret)
-        )
+    secret = project.folder / "secret"
+    secret.write_text("guest")
+    passed_on(project, POSTROOM_BROKER=project.broker.replace("guest:guest@", "guest@"), POSTROOM_SECRETS=str(secret))
     add_queue(project, f"kettles-{project.invites}", ", dedicated=True")
     events = "".join(json.dumps({"email": f"{n}@example.com", "team": n % 10}) + "\n" for n in range(300))
     printed = project.ok("deploy", "supervisor")

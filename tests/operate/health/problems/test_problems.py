@@ -63,18 +63,18 @@ def test_without_an_application_it_says_what_was_not_checked(local: Project) -> 
 
 
 @pytest.mark.medium
-def test_dead_letters_name_their_error_and_end_when_they_are_dropped(project: Project) -> None:
-    project.ok("declare", project.invites)
-    with consuming(project) as consumer:
-        publish(project, 14, 13, 14, 14)
-        eventually(lambda: project.look(project.invites).dead == 4, consumer)
-        said = check(project, "problems", project.invites).out
+def test_dead_letters_name_their_error_and_end_when_they_are_dropped(local: Project) -> None:
+    local.ok("declare", local.invites)
+    with consuming(local) as consumer:
+        publish(local, 14, 13, 14, 14)
+        eventually(lambda: local.look(local.invites).dead == 4, consumer)
+        said = check(local, "problems", local.invites).out
         assert "every job fails" in said
         assert "4 dead letters, with 2 different errors, one of them 3 times" in said
         assert "most frequent error: KeyError: … [dead-letters]" in said
-        project.ok("dead", "drop", project.invites, "--all", "--yes")
-        eventually(lambda: check(project, "problems", project.invites).status == 0, consumer)
-        assert "fails" not in project.command("doctor").out
+        local.ok("dead", "drop", local.invites, "--all", "--yes")
+        eventually(lambda: check(local, "problems", local.invites).status == 0, consumer)
+        assert "fails" not in local.command("doctor").out
 
 
 @pytest.mark.medium
@@ -104,21 +104,21 @@ def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Proj
 
 
 @pytest.mark.slow
-def test_a_job_that_deploys_cut_off(project: Project) -> None:
-    edit(project, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
-    publish(project, 1)
-    project.environment["POSTROOM_RELEASE"] = "v7"
+def test_a_job_that_deploys_cut_off(local: Project) -> None:
+    edit(local, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
+    publish(local, 1)
+    local.environment["POSTROOM_RELEASE"] = "v7"
 
     def runs() -> bool:
-        with closing(connect(project.broker)) as broker:
-            reports = broker.reports({project.invites: 1}, 2)
+        with closing(connect(local.broker)) as broker:
+            reports = broker.reports({local.invites: 1}, 2)
         return any(each.running and each.release == "v7" and each.processes[0].memory for each in reports)
 
     for times in (1, 2):
-        with running(project, "process_queue", "--queue", project.invites, "--grace", "0.1") as consumer:
+        with running(local, "process_queue", "--queue", local.invites, "--grace", "0.1") as consumer:
             eventually(runs, consumer)
-        assert ("[cut-off]" in check(project, "worker").out) is (times == 2)
-    said = check(project).out
+        assert ("[cut-off]" in check(local, "worker").out) is (times == 2)
+    said = check(local).out
     assert re.search(r"cut off the job \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
 
 
@@ -160,6 +160,7 @@ def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # no
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("project", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_all_report_a_queue_that_the_application_does_not_know(
     project: Project,
     webhook: Webhook,  # noqa: F811
