@@ -19,7 +19,7 @@ class CaseParser(argparse.ArgumentParser):
         self.add_argument("case", nargs="?")
         self.add_argument("--broker", choices=BROKERS)
         self.add_argument("--row", help="only this part of a case that has rows")
-        self.add_argument("--short", action="store_true", help="the short form that the tests run")
+        self.add_argument("--short", action="store_true", help="a short form, as tests run it")
 
     def parse_case(self) -> argparse.Namespace:
         """Returns the arguments. If they name no case, it lists the cases and exits."""

@@ -1,9 +1,10 @@
 """Tests Postroom as users install it: in a new environment.
 
-The long form has the newest versions of its dependencies. All other tests use the versions in ``constraints.txt``.
+The slow tests have the newest versions of its dependencies. All other tests use the versions in ``constraints.txt``.
 """
 
 import fcntl
+import importlib.metadata
 import os
 import shutil
 import signal
@@ -15,6 +16,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from postroom import __version__
 from testbed.waiting import PATIENCE, eventually
@@ -80,12 +82,36 @@ def run_with_index(*arguments: str | Path, cwd: Path) -> None:
     assert ended.returncode == 0, ended.stdout
 
 
+def new_environment(folder: Path) -> Path:
+    """Creates an empty environment, and returns its Python."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "venv"], check=True)
+    return folder / "venv/bin/python"
+
+
 def install(folder: Path, *arguments: str | Path) -> Path:
     """Installs into a new environment, and returns its Python."""
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "venv"], check=True)
-    python = folder / "venv/bin/python"
+    python = new_environment(folder)
     run_with_index("pip", "--python", python, "install", "--no-compile", *arguments, cwd=folder)
     return python
+
+
+def site_packages(python: Path) -> Path:
+    (folder,) = python.parents[1].glob("lib/python*/site-packages")
+    return folder
+
+
+def link_requirement(text: str, source: Path, target: Path) -> None:
+    """Links a package and all that it requires from one environment into another, which is much faster than pip."""
+    wanted = Requirement(text)
+    (package,) = importlib.metadata.distributions(name=wanted.name, path=[str(site_packages(source))])
+    for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
+        link = site_packages(target) / name
+        if not link.is_symlink():
+            link.symlink_to(site_packages(source) / name)
+    for dependency in package.requires or ():
+        marker = Requirement(dependency).marker
+        if marker is None or any(marker.evaluate({"extra": extra}) for extra in wanted.extras or {""}):
+            link_requirement(dependency, source, target)
 
 
 @pytest.fixture(scope="module")
@@ -117,17 +143,29 @@ def wheel(tracked: set[str], pytestconfig: pytest.Config, tmp_path_factory: pyte
     return built
 
 
-@pytest.fixture(scope="module", params=["pinned", pytest.param("newest", marks=pytest.mark.slow)])
-def python(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module")
+def pinned_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of an environment with the extra ``django``."""
-    options = PINNED if request.param == "pinned" else ()
-    return install(tmp_path_factory.mktemp("installed"), f"{wheel}[django]", *options)
+    return install(tmp_path_factory.mktemp("pinned"), f"{wheel}[django]", *PINNED)
 
 
 @pytest.fixture(scope="module")
-def bare_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def newest_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The Python of an environment with all extras, in their newest versions."""
+    return install(tmp_path_factory.mktemp("newest"), f"{wheel}[{','.join(USES)}]", "aiosqlite")
+
+
+@pytest.fixture(params=["pinned", pytest.param("newest", marks=pytest.mark.slow)])
+def python(request: pytest.FixtureRequest) -> Path:
+    return request.getfixturevalue(f"{request.param}_python")
+
+
+@pytest.fixture(scope="module")
+def bare_python(pinned_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of an environment without any extra."""
-    return install(tmp_path_factory.mktemp("bare"), wheel, *PINNED)
+    python = new_environment(tmp_path_factory.mktemp("bare"))
+    link_requirement("postroom", pinned_python, python)
+    return python
 
 
 @pytest.mark.medium
@@ -155,11 +193,11 @@ def test_the_sdist_adds_only_what_builds_the_wheel(wheel: Path, tracked: set[str
 
 
 @pytest.mark.slow
-def test_the_command_the_doctor_and_the_dashboard_show_the_version(python: Path, tmp_path: Path) -> None:
-    command = python.with_name("postroom")
+def test_the_command_the_doctor_and_the_dashboard_show_the_version(newest_python: Path, tmp_path: Path) -> None:
+    command = newest_python.with_name("postroom")
     assert run(command, "--version", cwd=tmp_path).stdout == f"postroom {__version__}\n"
     assert f"Postroom {__version__}, Python" in run(command, "doctor", cwd=tmp_path).stdout
-    assert f"<small>Postroom {__version__}</small>" in run(python, USE, "dashboard", cwd=tmp_path).stdout
+    assert f"<small>Postroom {__version__}</small>" in run(newest_python, USE, "dashboard", cwd=tmp_path).stdout
 
 
 @pytest.mark.medium
@@ -170,10 +208,12 @@ def test_each_extra_for_users_is_tried_and_none_was_removed() -> None:
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("extra", "use"), [(extra, use) for extra, uses in USES.items() for use in uses])
-@pytest.mark.parametrize("python", ["pinned"], indirect=True)
-def test_a_missing_extra_is_named(extra: str, use: str, python: Path, bare_python: Path, tmp_path: Path) -> None:
+def test_a_missing_extra_is_named(
+    extra: str, use: str, pinned_python: Path, bare_python: Path, tmp_path: Path
+) -> None:
     broker = {"POSTROOM_BROKER": f"postgresql:///shop?host={tmp_path}"} if extra == "postgresql" else {}
-    ended = run(bare_python if extra in ("dashboard", "django") else python, USE, use, cwd=tmp_path, **broker)
+    python = bare_python if extra in ("dashboard", "django") else pinned_python
+    ended = run(python, USE, use, cwd=tmp_path, **broker)
     assert ended.returncode == 1, ended.stdout
     assert f"pip install 'postroom[{extra}]'" in ended.stdout.strip().splitlines()[-1], ended.stdout
 
@@ -183,10 +223,12 @@ def test_a_missing_extra_is_named(extra: str, use: str, python: Path, bare_pytho
     "extra", [pytest.param(extra, marks=[pytest.mark.postgres] if extra == "postgresql" else []) for extra in USES]
 )
 def test_an_extra_works_alone_with_the_newest_versions(
-    extra: str, wheel: Path, tmp_path: Path, request: pytest.FixtureRequest
+    extra: str, newest_python: Path, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    drivers = ["aiosqlite"] if extra == "sqlalchemy" else []  # the application chooses its database's driver
-    python = install(tmp_path, f"{wheel}[{extra}]", *drivers)
+    python = new_environment(tmp_path)
+    link_requirement(f"postroom[{extra}]", newest_python, python)
+    if extra == "sqlalchemy":  # The application chooses its database's driver.
+        link_requirement("aiosqlite", newest_python, python)
     broker = {}
     if extra == "postgresql":
         server = request.getfixturevalue("postgres_server")

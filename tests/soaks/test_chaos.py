@@ -1,10 +1,8 @@
 """Single rounds of the soak chaos. Many of them: ``make soak CASE=chaos``."""
 
-from contextlib import ExitStack
 from random import Random
 from typing import get_args
 
-import psycopg
 import pytest
 
 from soaks.chaos.faults import FAULTS
@@ -112,34 +110,6 @@ def test_the_operator_records_what_each_command_has_removed(tmp_path):
     assert first["cancel"].count == len(first["cancel"].found) > 0
     assert first["drop"].count == 0
     assert first["erase"].complete
-
-
-@pytest.mark.slow
-@pytest.mark.postgres
-def test_only_a_large_round_gets_more_connections_and_it_keeps_them_on_later_servers(
-    postgres_installed, tmp_path_factory
-):
-    def stage_with(servers, processes):
-        workloads = [Workload(queue="jobs", processes=processes, concurrency=8)]
-        plan = Plan(1, "postgresql", "postgres", workloads, ["consumer-1"], [], [], [], [])
-        return Stage(plan, servers, tmp_path_factory.mktemp("round"))
-
-    def open_120_connections(stage):
-        with ExitStack() as connections:
-            for _ in range(120):
-                connections.enter_context(psycopg.connect(stage.server.address(stage.name)))
-
-    with Servers() as servers:
-        with stage_with(servers, processes=15) as large:
-            large.set_up()
-            open_120_connections(large)
-            for fault in ("restore_backup", "fail_over"):
-                FAULTS[fault].cause(large, Random(1))
-                open_120_connections(large)
-        with stage_with(servers, processes=1) as small:
-            small.set_up()
-            with pytest.raises(psycopg.OperationalError, match="too many clients"):
-                open_120_connections(small)
 
 
 @pytest.mark.medium

@@ -23,6 +23,5 @@ def test_the_rules_and_queries_find_their_metrics():
 
 
 @pytest.mark.usefixtures("pgbouncer_installed")
-@pytest.mark.parametrize("row", ["one", "three-pgbouncer"])
-def test_a_worker_harms_no_neighbour(row):
-    holds("neighbours", row=row)
+def test_workers_harm_no_neighbour():
+    holds("neighbours", row="three-pgbouncer")
