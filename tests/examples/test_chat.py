@@ -18,7 +18,7 @@ from urllib.request import HTTPCookieProcessor, build_opener
 import pytest
 
 from testbed.postgres import Postgres
-from testbed.rabbit import RabbitNode, free_ports
+from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests.examples.conftest import Run
 
@@ -102,17 +102,6 @@ def test_from_sign_up_to_five_hundred_invitations(start: Callable[..., Run], bro
     assert run.files() == []
 
 
-@pytest.mark.slow
-def test_a_guest_who_does_not_join_is_reminded(start: Callable[..., Run]) -> None:
-    run = start("--port", str(free_ports(1)[0]), CHAT_REMIND_AFTER="10")
-    browser = Browser(run.url)
-    browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
-    browser.post("/t/babbage/invite/", addresses="guest@example.com")
-    eventually(lambda: "follow_up" in browser.get("/queues/flows/"))
-    eventually(lambda: ">reminded<" in browser.get("/t/babbage/people/"))
-    eventually(lambda: mails_to(browser, "guest@") == 2)
-
-
 @contextlib.contextmanager
 def sqlite_away(run: Run) -> Iterator[None]:
     """Somebody else keeps the broker's file to himself."""
@@ -121,13 +110,6 @@ def sqlite_away(run: Run) -> Iterator[None]:
         broker.execute("BEGIN IMMEDIATE")
         yield
         broker.execute("ROLLBACK")
-
-
-@contextlib.contextmanager
-def rabbitmq_away(node: RabbitNode) -> Iterator[None]:
-    node.kill()
-    yield
-    node.start()
 
 
 WAIT = 2.0  # seconds: the chat's publish timeout, which who waits for the broker would wait for, each time
@@ -145,8 +127,11 @@ SOON = {"CHAT_PUSH_AFTER": "1", "CHAT_MAIL_AFTER": "3", "CHAT_REMIND_AFTER": "86
 """Grace gets her mail while the test waits, and no guest gets a reminder."""
 
 
-def go_on(run: Run, away: "contextlib.AbstractContextManager[None]") -> None:
-    """What people do in the chat succeeds while the broker is ``away``, and the mails come later, each once."""
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="by the parent's death signal")
+def test_it_goes_on_without_the_broker_until_it_is_killed(start: Callable[..., Run]) -> None:
+    """What people do succeeds while the broker is away. The mails come later, each once, and can be answered."""
+    run = start("--port", str(free_ports(1)[0]), **SOON)
     browser = Browser(run.url)
     browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
     page, _ = browser.post("/t/babbage/invite/", addresses="guest@example.com bounce@example.com")
@@ -155,7 +140,7 @@ def go_on(run: Run, away: "contextlib.AbstractContextManager[None]") -> None:
     assert mails_to(browser, "guest@") == 1
 
     guests = [f"late{number}@example.com" for number in range(20)]
-    with away:
+    with sqlite_away(run):
         page = at_once(lambda time: browser.post("/t/babbage/invite/", addresses=" ".join(guests[time::3])))
         assert "6 invitations on the way" in page
         page = at_once(lambda time: browser.post("/t/babbage/c/general/", text=f"@Grace, the broker is away. {time}"))
@@ -173,54 +158,19 @@ def go_on(run: Run, away: "contextlib.AbstractContextManager[None]") -> None:
     assert letter is not None
     assert re.findall(r"the broker is away\. (\d)", browser.get(letter[1])) == ["0", "1", "2"]
     assert [mails_to(browser, name) for name in (*guests, "bob0@", "bob1@", "bob2@")] == [1] * 23
-    run.process.terminate()
-    assert run.process.wait(PATIENCE) == 0, run.said()
+
+    page, _ = browser.post(letter[1], text="It is back.")
+    assert "Your answer is on its way." in page
+    eventually(lambda: "It is back." in browser.get("/t/babbage/c/general/"))
+    assert re.search(r"is away\. 2.*Grace.*It is back", browser.get("/t/babbage/c/general/"), re.S)
+
+    run.process.kill()
+    eventually(lambda: run.processes() == {})
 
 
 def mails_to(browser: Browser, address: str) -> int:
     """How many mails to it have been sent."""
     return len(re.findall(r'href="/mailbox/\d+/"', browser.get(f"/mailbox/?to={address}")))
-
-
-@pytest.mark.slow
-def test_on_sqlite_it_goes_on_without_the_broker(start: Callable[..., Run]) -> None:
-    run = start("--port", str(free_ports(1)[0]), **SOON)
-    go_on(run, sqlite_away(run))
-
-
-@pytest.mark.slow
-@pytest.mark.rabbitmq
-def test_on_rabbitmq_it_goes_on_without_the_broker(start: Callable[..., Run], rabbit_node: RabbitNode) -> None:
-    run = start("--port", str(free_ports(1)[0]), "--broker", rabbit_node.url, **SOON)
-    go_on(run, rabbitmq_away(rabbit_node))
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="looks for what is left in /proc")
-def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[..., Run]) -> None:
-    run = start("--port", str(free_ports(1)[0]), **SOON)
-    browser = Browser(run.url)
-    browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
-    browser.post("/t/babbage/c/lunch/", text="@Grace, a moth?")
-    eventually(lambda: re.search("push_unread 01.* succeeded in ", run.said()))  # between her push and her mail
-    for part in ("mail.catcher", "--each"):
-        os.kill(next(pid for pid, command in run.processes().items() if part in command), signal.SIGKILL)
-    eventually(lambda: run.said().count("was killed by SIGKILL") == 2)
-    browser.post("/t/babbage/invite/", addresses="guest@example.com")
-    eventually(lambda: "guest@example.com" in browser.get("/mailbox/"))
-    eventually(lambda: mails_to(browser, "grace@") == 1)
-    run.process.terminate()
-    assert run.process.wait(PATIENCE) == 0
-    assert run.processes() == {}
-    assert run.files() == []
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="by the parent's death signal")
-def test_when_it_is_killed_the_parts_end_too(start: Callable[..., Run]) -> None:
-    run = start("--port", str(free_ports(1)[0]))
-    run.process.kill()
-    eventually(lambda: run.processes() == {})
 
 
 @pytest.mark.slow

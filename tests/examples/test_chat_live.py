@@ -2,7 +2,6 @@
 
 import json
 import re
-import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -21,10 +20,9 @@ expect.set_options(timeout=PATIENCE * 1000)
 
 @pytest.fixture(scope="module")
 def chat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
-    """One chat for all tests that need no settings of their own. At the end Ctrl-C leaves nothing of it."""
+    """One chat for all tests that need no settings of their own. At the end SIGTERM leaves nothing of it."""
     run = Run(tmp_path_factory.mktemp("chat"), "--port", str(free_ports(1)[0]))
     yield run
-    run.process.send_signal(signal.SIGINT)
     run.end()
     assert run.process.returncode == 0
     assert run.processes() == {}
@@ -207,20 +205,6 @@ def test_who_is_away_gets_a_notification_until_they_are_back(
         grace.mouse.move(100, 100)
         grace.mouse.move(200, 200)
         eventually(lambda: grace.evaluate(SHOWN) == [])
-
-
-def test_a_mail_about_what_was_missed_is_answered_in_the_mailbox(start: Callable[..., Run], browser: Browser) -> None:
-    url = start("--port", str(free_ports(1)[0]), CHAT_PUSH_AFTER="1", CHAT_MAIL_AFTER="1").url
-    dana = sign_in(browser, url, "demo@example.com")
-    say(dana, "@Grace, are you there?")
-    mailbox = dana.context.new_page()
-    eventually(lambda: mailbox.goto(f"{url}mailbox/?to=grace") and mailbox.locator(".mails a").count())
-    mailbox.click(".mails a")
-    mailbox.fill("#text", "Yes, I am.")
-    mailbox.click("text=Send the answer")
-    expect(mailbox.get_by_text("Your answer is on its way.")).to_be_visible()
-    expect(dana.locator(".group").last).to_contain_text("Yes, I am.")
-    expect(dana.locator(".group").last).to_contain_text("Grace")
 
 
 def test_errors_of_pages_workers_and_browsers(chat: Run, browser: Browser) -> None:
