@@ -50,7 +50,7 @@ def draw(seed: int, count: int) -> dict[int, dict[str, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "count"), [(1, long_runs.size(150, 1500))])
+@pytest.mark.parametrize(("seed", "count"), [(1, long_runs.size(75, 1500))])
 @pytest.mark.parametrize(
     "keeps",
     [{}, {"CONN_MAX_AGE": None}, {"OPTIONS": {"pool": {"max_size": 20}}}],

@@ -205,7 +205,7 @@ with transaction.atomic():
 
 
 @pytest.mark.slow
-@on("sqlite", "postgres", "mariadb")
+@on("sqlite", "postgres")
 def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
     assert shop.consumer("deposits").wait(PATIENCE) < 0

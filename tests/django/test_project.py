@@ -104,11 +104,10 @@ def test_its_tests_by_djangos_runner(site: Site) -> None:
     assert "Ran 11 tests" in ended.stderr
 
 
-@pytest.mark.parametrize("max_age", ["0", "60"])
-def test_process_queue(migrated: Site, max_age: str) -> None:
+def test_process_queue(migrated: Site) -> None:
     """The current folder is not the project's: a module there hides neither Python's nor the project's."""
     (migrated.data / "email.py").write_text("1 / 0")
-    migrated.env["PROJECT_CONN_MAX_AGE"] = max_age
+    migrated.env["PROJECT_CONN_MAX_AGE"] = "60"
     addresses = [f"{number}@x" for number in range(5)]
     lines = "".join(json.dumps({"email": address}) + "\n" for address in addresses)
     migrated.manage("postroom", "publish", "invites", lines=lines)

@@ -116,7 +116,7 @@ def environment(**more: str) -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith(foreign) or name == "POSTROOM_TEST_DRIVERS"
+        if not name.startswith(foreign) or name in ("POSTROOM_TEST_DRIVERS", "POSTROOM_TEST_LONG")
     } | more
 
 

@@ -57,9 +57,14 @@ def send_burst():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
-@pytest.mark.parametrize("loop", [asyncio, uvloop], ids=["asyncio", "uvloop"])
-@pytest.mark.parametrize("transport", HEADERS)
-@pytest.mark.parametrize("leave", [shut_down, reset])
+@pytest.mark.parametrize(
+    ("loop", "transport", "leave"),
+    [
+        (asyncio, "stream", shut_down),
+        (asyncio, "websocket", reset),
+        *((uvloop, transport, leave) for transport in HEADERS for leave in (shut_down, reset)),
+    ],
+)
 def test_clients_leave_during_a_burst_of_events(broker_url, loop, transport, leave):
     with ExitStack() as stack:
         server = Server(broker_url, new_loop=loop.new_event_loop)

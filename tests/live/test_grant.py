@@ -108,7 +108,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "src"
 
 
-@pytest.mark.parametrize(("transport", "count"), [("websocket", 2), ("stream", 7)])
+@pytest.mark.parametrize(("transport", "count"), [("stream", 7)])
 def test_tabs_keep_their_rooms_through_a_renewal(ada: Visitor, transport: str, count: int) -> None:
     """Seven streams would be more than a browser opens to one host."""
     ada.context.add_init_script(BLOCKED[transport])

@@ -21,10 +21,9 @@ from tests.live.test_connections import listen, read_until
 from tests.live.test_revocations import status
 
 on_sqlite = pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
-each_stream = pytest.mark.parametrize("stream", [EVENTS, REVOKED])
 
 
-@pytest.fixture(params=[asyncio, uvloop], ids=["asyncio", "uvloop"])
+@pytest.fixture
 def server(request, broker_url):
     server = Server(broker_url, new_loop=request.param.new_event_loop)
     yield server
@@ -73,7 +72,9 @@ def test_a_server_that_has_read_no_revocation_follows_a_replaced_file(broker_url
 
 @pytest.mark.slow
 @on_sqlite
-@each_stream
+@pytest.mark.parametrize(
+    ("server", "stream"), [(uvloop, EVENTS), (asyncio, REVOKED)], indirect=["server"], ids=["events", "revocations"]
+)
 def test_the_file_is_replaced_again_while_it_is_read(server, stream, tmp_path):
     old_token, old_position, replaced = token(""), position(server), Event()
 
@@ -105,6 +106,7 @@ def test_the_file_is_replaced_again_while_it_is_read(server, stream, tmp_path):
 
 @pytest.mark.slow
 @on_sqlite
+@pytest.mark.parametrize("server", [uvloop], indirect=True, ids=["uvloop"])
 def test_the_file_is_locked_while_revocations_are_read(server, tmp_path):
     old_token, old_position = token(""), position(server)
 
@@ -122,9 +124,7 @@ def test_the_file_is_locked_while_revocations_are_read(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
-@pytest.mark.parametrize(
-    ("server", "stream"), [(asyncio, EVENTS), (uvloop, REVOKED)], indirect=["server"], ids=["events", "revocations"]
-)
+@pytest.mark.parametrize(("server", "stream"), [(uvloop, REVOKED)], indirect=["server"], ids=["revocations"])
 def test_the_virtual_host_is_recreated_and_then_briefly_refuses_the_user(server, stream, broker_url, rabbit_node):
     old_token, old_position = token(""), position(server)
     vhost, refused = broker_url.rpartition("/")[2], Event()

@@ -271,7 +271,7 @@ def play(site: Site, browser: Browser, seed: int, steps: list[str]) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(1, long_runs.size(2, 7)))
 def test_each_page_gets_exactly_its_events(site: Site, browser: Browser, seed: int) -> None:
-    play(site, browser, seed, [*STEPS * 3, *SESSION_ENDS, *USER_ENDS])
+    play(site, browser, seed, [*STEPS * long_runs.size(1, 3), *SESSION_ENDS, *USER_ENDS])
 
 
 def token_of(page: httpx.Response) -> dict[str, str]:

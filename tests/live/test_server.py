@@ -25,6 +25,14 @@ from tests.live.test_revocations import status
 
 Start = Callable[..., Server]
 TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
+each_transport_and_rabbitmq = pytest.mark.parametrize(
+    ("broker_url", "transport"),
+    [
+        *(("sqlite", transport) for transport in TRANSPORTS),
+        pytest.param("rabbitmq", "websocket", marks=pytest.mark.rabbitmq),
+    ],
+    indirect=["broker_url"],
+)
 
 
 async def take(client: LiveClient, count: int) -> list[Any]:
@@ -44,7 +52,7 @@ async def position(server: Server) -> str:
         return str((await answer.json())["position"])
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
+@each_transport_and_rabbitmq
 def test_events_arrive_in_order_also_those_sent_while_away_and_by_another_server(
     start: Start, transport: Transport
 ) -> None:
@@ -114,7 +122,7 @@ def test_whose_position_is_not_known_is_told_to_reload_and_goes_on(start: Start,
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("transport", TRANSPORTS)
+@each_transport_and_rabbitmq
 def test_revoked_the_old_token_is_void_and_with_a_new_one_nothing_is_missed(
     start: Start, transport: Transport
 ) -> None:
@@ -394,7 +402,7 @@ def test_a_client_that_only_sends_pings_is_dropped_and_others_do_not_notice(star
     asyncio.run(listen())
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
+@each_transport_and_rabbitmq
 def test_who_missed_much_gets_all_of_it_in_order(start: Start, transport: Transport) -> None:
     server = start()
 

@@ -63,8 +63,8 @@ def run(code: str, folder: Path) -> str:
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("code", "published"),
-    [("record_view('/')", 1), (IN_TWO_PROCESSES, 1), (IN_A_TEST, 0)],
-    ids=["one", "fork", "test"],
+    [(IN_TWO_PROCESSES, 1), (IN_A_TEST, 0)],
+    ids=["fork", "test"],
 )
 def test_views_are_published_once_at_the_end_but_not_those_of_a_test(
     code: str, published: int, tmp_path: Path

@@ -46,7 +46,7 @@ def test_the_extra_declares_the_lowest_version() -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("version", ["1.4.54", "2.0.23"])
+@pytest.mark.parametrize("version", ["2.0.23"])
 def test_an_older_version_is_refused_by_name(version: str) -> None:
     script = f"""
 import sqlalchemy

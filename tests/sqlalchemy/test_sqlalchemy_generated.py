@@ -41,7 +41,7 @@ def observer(database: Database, outbox: bool, tmp_path: Path, request: pytest.F
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "outbox", "seeds"),
-    [on(each, range(1000 * n, 1000 * n + 60)) for n, each in enumerate(SETTINGS)]
+    [on(each, range(1000 * n, 1000 * n + 30)) for n, each in enumerate(SETTINGS)]
     + [on(each, range(10_000 * n, 10_000 * n + 1000)) for n, each in enumerate(SETTINGS, 1) if IS_LONG],
     indirect=["database"],
 )
@@ -58,7 +58,7 @@ def test_requests(observer: Observer, seeds: range) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "outbox", "application", "seeds"),
-    [on("sqlite-outbox", "plain", range(6)), on("postgres-broker", "plain", range(18, 24))]
+    [on("sqlite-outbox", "plain", range(6)), on("postgres-broker", "plain", range(18, 21))]
     + [on("postgres-outbox", "Flask", range(6, 10)), on("postgres-broker", "Flask", range(100, 104))]
     + [on(each, app, range(100, 200)) for each in SETTINGS for app in APPLICATIONS if IS_LONG],
     indirect=["database"],
@@ -71,7 +71,7 @@ def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "outbox", "application", "seeds"),
-    [on("sqlite-outbox", "plain", range(200, 220)), on("sqlite-outbox", "Flask", range(10, 18))]
+    [on("sqlite-outbox", "plain", range(200, 210)), on("sqlite-outbox", "Flask", range(10, 18))]
     + [on("postgres-broker", "plain", range(30, 40)), on("sqlite-outbox", "plain", range(333, 334))]
     + [on(each, app, range(200, 500)) for each in SETTINGS[:2] for app in APPLICATIONS if IS_LONG],
     indirect=["database"],

@@ -15,6 +15,7 @@ from postroom.processors.errors.legacy_kinds import legacy_kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorSample
 from postroom.processors.errors.queues import Occurred, errors
 from postroom.processors.errors.report import report_of
+from tests import long_runs
 
 Event = dict[str, Any]
 
@@ -188,7 +189,7 @@ SENTENCES = (
 
 @pytest.mark.slow
 @given(st.sampled_from(SENTENCES), st.lists(st.tuples(IDENTIFIERS, NAMES | IDENTIFIERS), min_size=2, max_size=2))
-@settings(deadline=None, max_examples=200, derandomize=True)
+@settings(deadline=None, max_examples=long_runs.size(60, 200), derandomize=True)
 def test_identifiers_make_no_new_group(sentence: str, values: list[tuple[str, str]]) -> None:
     """This holds for reported errors and for dead letters, while another sentence does make a new group."""
     one, other = (sentence.format(*each) for each in values)
