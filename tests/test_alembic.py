@@ -98,7 +98,7 @@ def revise(folder: Path, options: str = "") -> None:
     (folder / "versions" / "first.py").write_text(REVISION.format(options=options))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_autogenerate_drops_only_what_the_application_has_removed(database: Database, tmp_path: Path) -> None:
     engine = create_engine(database.url, poolclass=NullPool)
     create_tables(engine)

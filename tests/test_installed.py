@@ -168,7 +168,7 @@ def bare_python(pinned_python: Path, tmp_path_factory: pytest.TempPathFactory) -
     return python
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_wheel_and_the_sdist_pass_twine(wheel: Path) -> None:
     ended = run(sys.executable, "-m", "twine", "check", "--strict", wheel, f"{NAME}.tar.gz", cwd=wheel.parent)
     assert ended.returncode == 0, ended.stdout
@@ -240,7 +240,7 @@ def test_an_extra_works_alone_with_the_newest_versions(
         assert ended.returncode == 0, ended.stdout
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("broker", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_events_of_all_sizes_are_published_and_consumed(
     broker: str, python: Path, tmp_path: Path, request: pytest.FixtureRequest

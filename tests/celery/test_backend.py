@@ -11,7 +11,7 @@ from testbed.waiting import PATIENCE
 from .without_redis import BROKERS, Site
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_states_and_results(site: Site) -> None:
     site.write("""

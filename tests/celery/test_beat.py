@@ -17,7 +17,7 @@ TICKS = """
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["sqlite"], indirect=True)
 def test_entries_run_once_with_their_options(site: Site) -> None:
     site.write(f"""{TICKS}
@@ -60,7 +60,7 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
     assert json.loads(found) == ["2027-08-12 19:30:00+00:00", "2028-10-12 19:30:00+00:00"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_beat_that_still_runs_adds_only_what_postroom_cannot_run(site: Site) -> None:
     site.write(f"""{TICKS}
     from celery.schedules import schedule
@@ -101,7 +101,7 @@ def test_doctor_says_that_beat_must_stay_for_a_scheduler_that_stores_its_own_ent
     assert "keep beat running" in site.command("doctor")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_all_entries_are_left_to_a_scheduler_of_the_projects_own(site: Site) -> None:
     site.write(f"""{TICKS}
     app.conf.beat_scheduler = "celery.beat:Scheduler"

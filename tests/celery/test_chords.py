@@ -7,7 +7,7 @@ from testbed.waiting import eventually
 from .without_redis import BROKERS, Site
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_header_tasks_that_end_together_and_arrive_twice(site: Site) -> None:
     site.write()

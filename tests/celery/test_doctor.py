@@ -57,7 +57,7 @@ def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
     assert "worker -Q first-named-here" in caller.log(doctor)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_length_from_a_channels_client_is_not_reported(caller):
     code = """
 from celery import Celery
@@ -77,7 +77,7 @@ def length():
     assert "from Redis" not in caller.log(doctor)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_cannot_work_is_reported(caller):
     (caller.folder / "troubled.py").write_text(TROUBLED)
     environment = {"POSTROOM_CELERY": "troubled:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}

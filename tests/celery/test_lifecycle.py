@@ -263,7 +263,7 @@ def test_bootsteps_are_created_in_order_and_not_started(local: Project) -> None:
     assert "the bootstep tasks.Broken cannot be created" in shop.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_in_process_runs_tasks_and_leaves_the_output_to_a_debugger(local: Project) -> None:
     shop = Shop(
         local,

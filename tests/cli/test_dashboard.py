@@ -244,7 +244,7 @@ def test_it_stops_while_a_page_is_open(stage: Stage, page: Page) -> None:
     assert stage.stop(own.process) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_queues_page_says_what_holds_its_backlog_back(tmp_path: Path) -> None:
     stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
     try:

@@ -47,7 +47,7 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
     assert err.count(f"no handler here for {local.idle}: handlers are found in the jobs.py") == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_mistakes(local: Project) -> None:
     unknown = local.command("process_queue", "--queue", local.invites[:-1])
     assert unknown.status == 1

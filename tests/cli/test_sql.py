@@ -11,7 +11,7 @@ from testbed.postgres import Postgres
 from tests.project import Project
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 def test_the_output_is_all_that_a_restricted_role_needs(local: Project, postgres_server: Postgres) -> None:
     name = f"t{uuid.uuid4().hex}"

@@ -68,7 +68,7 @@ def test_publish_says_that_each_line_is_one_event(local: Project, value: object,
         assert re.search(r"line 1: .*; each line is one job .* 0 jobs enqueued", published.err)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_queues_are_watched_until_the_user_stops_it(local: Project) -> None:
     local.ok("publish", local.invites, TEAM_7)
     watching = local.start("queues", local.invites, "--watch", "--json")

@@ -21,7 +21,7 @@ def export(tenant: str) -> None:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_busiest_keys_are_listed_with_their_reason(stage):
     (stage.folder / "tenants.py").write_text(APP)
     path = {"PYTHONPATH": str(stage.folder)}

@@ -263,7 +263,7 @@ for number in range(40):
     assert shop.invited() == [f"{number}@x" for number in range(40)]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_a_fork_right_after_the_first_commit_inherits_no_database(shop: Shop) -> None:
     """As in a server that publishes before it forks its workers. A child with an open connection of its parent's can

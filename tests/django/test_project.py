@@ -90,14 +90,14 @@ def migrated(site: Site, migrated_file: Path) -> Site:
     return site
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_test_that_runs_alone_finds_workers_in_a_package(site: Site) -> None:
     which = "checks/check_fixture.py::test_the_transaction_counts_as_committed"
     ended = site.python("-m", "pytest", *pytest_options(GUESTS), which)
     assert ended.returncode == 0, ended.stdout
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_its_tests_by_djangos_runner(site: Site) -> None:
     ended = site.python("manage.py", "test", "-p", "check_testcase.py")
     assert ended.returncode == 0, ended.stderr

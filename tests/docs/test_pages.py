@@ -95,7 +95,7 @@ def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNo
     story.tell(list(blocks(FOREIGN)))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))

@@ -40,7 +40,7 @@ def client(folder, monkeypatch):
     runtime.swap(snapshot)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_it_is_tested_without_a_broker(client, postroom):
     answer_id = client.post("/acme/questions", json=QUESTION).json()
     events = client.get(f"/acme/answers/{answer_id}").text

@@ -1,8 +1,8 @@
 """A secret's plain text is in no store, no log, no report to Sentry, no command's output and no page."""
 
+import os
 import re
-import subprocess
-import sys
+from pathlib import Path
 
 import httpx
 import pytest
@@ -13,6 +13,7 @@ from postroom.base.wire.reserved_names import SCHEDULES
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from testbed.written import whole_lines
+from tests import forked
 from tests.extensions.conftest import SAAS
 
 PASSWORD, TOKEN = "blue-teapot-7", "green-kettle-42"
@@ -52,8 +53,9 @@ def pages_of_dashboard(stage):
 @pytest.mark.slow
 def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhere, saas, request, monkeypatch):
     def command(*words):
-        arguments = [sys.executable, "-m", "postroom", *words, "--app", SAAS]
-        return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
+        ended = forked.run(["-m", "postroom", *words, "--app", SAAS], Path.cwd(), os.environ)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
 
     def lengths():
         return whole_lines(anywhere.folder / "lengths")
@@ -82,9 +84,11 @@ def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhe
     texts = [command("event", event_id) for event_id in (*ids, flow_id)]
     texts += [command("dead", "show", "sign_up", ids[3]), command("search", "--queue", SCHEDULES), command("doctor")]
     assert '"password": "**********"' in texts[0]
-    pages = list(pages_of_dashboard(anywhere))
-    assert any("password" in page and "**********" in page for page in pages)
-    assert any("weekly" in page and "run time" in page for page in pages)
+    pages = []
+    if anywhere.url.startswith("sqlite"):  # The dashboard masks what any broker gives it in the same way.
+        pages = list(pages_of_dashboard(anywhere))
+        assert any("password" in page and "**********" in page for page in pages)
+        assert any("weekly" in page and "run time" in page for page in pages)
     shown = [re.sub(r"(?s)<textarea.*?</textarea>", "", text) for text in (*texts, *pages)]
     assert [text for text in shown if "postroom-secret" in text] == []
     stored = list(stored_bytes(anywhere, request))

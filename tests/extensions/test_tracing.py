@@ -19,7 +19,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     its.end()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_publish_its_consume_and_what_follows_are_one_trace(stage: Stage) -> None:
     def spans() -> list[dict[str, Any]]:
         return [json.loads(line) for line in whole_lines(stage.folder / "spans")]

@@ -129,7 +129,7 @@ def test_the_latest_application_is_used_unless_another_is_active(postroom: Room)
     assert seen == [("second", None), ("first", None)]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_commands_call_the_factory_before_they_use_the_broker(stage: Stage) -> None:
     app = "tests.apps.flask_factory:create_app"
     publish = ("-m", "postroom", "publish", "orders", '{"n": 7}', "--app", app)

@@ -278,7 +278,7 @@ def token_of(page: httpx.Response) -> dict[str, str]:
     return {"Postroom-Token": re.findall(r'"token": "(.*?)"', page.text)[0]}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_cached_page_does_not_give_away_an_anonymous_visitors_events(site: Site) -> None:
     with httpx.Client(timeout=PATIENCE) as ada, httpx.Client(timeout=PATIENCE) as bob:
         for visit in ("first", "second"):  # a session has no key during its first request

@@ -247,7 +247,7 @@ def test_the_end_of_a_session_leaves_the_users_other_sessions_connected(start: S
     asyncio.run(listen())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", TRANSPORTS)
 @on_sqlite
 def test_revoked_while_it_waits_for_a_position_a_client_gets_nothing(start: Start, transport: Transport) -> None:
@@ -325,7 +325,7 @@ def test_pages_of_the_same_host_and_of_allowed_sites_may_connect(start: Start, o
     asyncio.run(ask())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_a_client_that_sends_or_connects_too_much_is_stopped(start: Start) -> None:
     server = start()

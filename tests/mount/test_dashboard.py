@@ -22,7 +22,7 @@ def _queues(stage: Stage) -> None:
         stage.publish(queue, {"n": "confidential"})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_login_and_the_three_permissions_decide(site: Site) -> None:
     with site.client() as nobody, site.client("customer") as customer:
         assert nobody.get("/queues/dead/").headers["Location"] == "/login"
@@ -40,7 +40,7 @@ def test_the_login_and_the_three_permissions_decide(site: Site) -> None:
     assert not site.stage.empty("plain")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_reason_for_a_burial_needs_the_payload_permission(site: Site) -> None:
     (event,) = site.stage.publish("orders", {"do": "bury"})
     consumer = site.stage.consumer("--queue", "orders", app="tests.apps.recorded")

@@ -170,7 +170,7 @@ def test_each_kind_of_application_works_under_the_fixture_and_is_no_django_proje
     assert "7 passed" in run(tmp_path, "-m", "pytest", "-p", "no:django", "-p", "no:cacheprovider")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_process_with_its_own_django_keeps_it(tmp_path: Path) -> None:
     printed = run(tmp_path, "-c", WITH_DJANGO)
     assert "call django.setup()" in printed

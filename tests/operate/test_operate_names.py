@@ -33,7 +33,7 @@ def command(stage: Stage, *words: str) -> str:
     return stage.log(process)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_name_follows_its_event(stage: Stage) -> None:
     (good,) = stage.publish("plain", {"n": 1}, headers={h.NAME: "shop.mail"})
     (dead, _) = stage.publish("plain", {"do": "bury"}, {"do": "bury"}, headers={h.NAME: "shop.mail"})

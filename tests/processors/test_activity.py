@@ -60,7 +60,7 @@ def run(code: str, folder: Path) -> str:
     return ended.stderr
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "published"),
     [(IN_TWO_PROCESSES, 1), (IN_A_TEST, 0)],

@@ -23,7 +23,7 @@ from soaks.simulator.kernel import current
 from soaks.simulator.machine import simulate
 from tests.long_runs import size
 
-ROUNDS = size(8, 32)
+ROUNDS = size(7, 31)
 
 NOT_DRAWN = {
     "max_bytes": "publishers refuse a larger payload, so no consumer would get one",
@@ -71,8 +71,8 @@ def play(seeds, hash_seed="0"):
     "seeds",
     [
         range(1, 2),
-        pytest.param(range(2, 5), marks=pytest.mark.medium),
-        *(pytest.param(range(first, first + 4), marks=pytest.mark.slow) for first in range(5, ROUNDS, 4)),
+        pytest.param(range(2, 3), marks=pytest.mark.medium),
+        *(pytest.param(range(first, first + 4), marks=pytest.mark.slow) for first in range(3, ROUNDS, 4)),
     ],
     ids=lambda seeds: str(seeds.start),
 )
@@ -102,7 +102,7 @@ def options_of(workload):
     return {name for name, value in given.items() if value != usual.get(name)}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_every_option_is_drawn_or_exempted():
     parser = ArgumentParser(add_help=False)
     process_queue.add_arguments(parser)

@@ -45,7 +45,7 @@ def test_the_extra_declares_the_lowest_version() -> None:
     assert project["optional-dependencies"]["sqlalchemy"] == [f"sqlalchemy[asyncio]>={'.'.join(map(str, LOWEST))},<3"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["2.0.23"])
 def test_an_older_version_is_refused_by_name(version: str) -> None:
     script = f"""

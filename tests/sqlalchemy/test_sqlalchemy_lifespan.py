@@ -15,7 +15,7 @@ __all__ = ["stage"]
 APP = "tests.apps.engine_in_lifespan"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_once_works_and_the_worker_relays_its_outbox(stage: Stage) -> None:
     assert stage.fork("-m", "postroom", "publish", "points", '{"n": 7}', "--app", APP).wait(PATIENCE) == 0
     stage.consumer("--all", app=APP)
@@ -25,7 +25,7 @@ def test_once_works_and_the_worker_relays_its_outbox(stage: Stage) -> None:
         stage.until(database.relays)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("binds_at_import", ["", "yes"])
 def test_such_an_engine_cannot_name_the_broker(stage: Stage, binds_at_import: str) -> None:
     command = ("-m", "postroom", "process_queue", "--all", "--app", APP)

@@ -32,7 +32,7 @@ def test_a_database_is_empty_and_has_what_was_committed(database: Database) -> N
         assert session.execute(text("SELECT name FROM guests")).all() == [("Ada",)]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_django_takes_it(database: Database) -> None:
     done = subprocess.run(
         [sys.executable, "manage.py", "migrate", "-v0"],
@@ -72,7 +72,7 @@ def test_a_server_that_was_killed_has_what_was_committed(kind: str, request: pyt
     server.drop("killed")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.postgres
 def test_a_replica_takes_over_without_what_it_never_received(postgres_server: Postgres) -> None:
     database = postgres_server.create("copied")

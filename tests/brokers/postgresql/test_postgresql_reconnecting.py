@@ -175,7 +175,7 @@ def _port(pooler: PgBouncer) -> int | None:
         return None
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_older_files_of_a_stopped_server_rewind_the_database(postgres_installed: None) -> None:
     """They have a valid epoch, because the server was stopped cleanly when they were copied."""
     with Postgres() as server:
@@ -196,7 +196,7 @@ def test_older_files_of_a_stopped_server_rewind_the_database(postgres_installed:
         site.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_all_sequences_work_after_a_failover_that_follows_their_creation(postgres_installed: None) -> None:
     with Postgres() as primary, Replica(primary) as replica:
         primary.execute(schema.upgrade("postroom"))

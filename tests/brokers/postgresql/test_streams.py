@@ -91,7 +91,7 @@ def test_a_plain_insert_is_found(site: PostgreSQL, broker: Broker) -> None:
     asyncio.run(follow())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_reader_says_since_when_the_server_is_away(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

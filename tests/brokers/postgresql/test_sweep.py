@@ -24,7 +24,7 @@ def problems(broker: Broker) -> list[str]:
     return [finding.what for finding in broker.diagnose() if finding.about == "tables" and finding.level != "ok"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE)
 def test_unreachable_events_are_reported_and_handed_out(
     site: PostgreSQL, broker: Broker, queue: str, damage: str, monkeypatch: pytest.MonkeyPatch
@@ -43,7 +43,7 @@ def test_unreachable_events_are_reported_and_handed_out(
     assert problems(broker) == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_that_is_running_sweeps_again(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -393,7 +393,7 @@ def test_queues_beyond_the_channels_take_turns(
     assert [broker.purge(name) for name in names] == [3] * 12
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_channels_do_not_grow_with_the_queues(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     """This holds for a publisher, and for the copies that a consumer publishes."""
 
@@ -450,7 +450,7 @@ def newcomer(rabbit_node: RabbitNode, proxy: Proxy, queue: str) -> Iterator[Rabb
     rabbit_node.delete_vhost(queue)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_creating_queues_may_take_longer_than_the_timeout(newcomer: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
     proxy.down.latency = 0.04  # The 17 delay queues take more than 100 round trips.
     began = time.monotonic()
@@ -458,7 +458,7 @@ def test_creating_queues_may_take_longer_than_the_timeout(newcomer: RabbitMQBrok
     assert time.monotonic() - began > 3
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_timeout_holds_if_the_broker_falls_silent_while_it_creates_queues(
     newcomer: RabbitMQBroker, proxy: Proxy, queue: str
 ) -> None:

@@ -275,7 +275,7 @@ def test_any_amqp_program_can_read_a_publication(broker: RabbitMQBroker, rabbit_
     assert properties.headers["count"] == 7
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_any_amqp_program_can_publish(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     broker.declare(queue)
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
@@ -675,7 +675,7 @@ def test_an_alarm_stops_retries_but_not_acknowledgements(
     assert broker.purge_dead(queue) == 3
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_nothing_confirmed_is_lost_when_the_broker_is_killed(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:

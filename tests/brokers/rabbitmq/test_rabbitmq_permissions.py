@@ -176,7 +176,7 @@ def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
     worker.close()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_who_may_not_declare_sends_delayed_events_by_the_queue_itself(accounts: Accounts) -> None:
     """It cannot see whether the shards get them: an older version may have declared these."""
     deploy, web = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "web"))
@@ -224,14 +224,14 @@ def ask(broker: Broker, queue: str) -> Reply:
     return reply.result(PATIENCE)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_who_publishes_may_ask_and_who_runs_may_answer(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "asks")
     stage.consumer("--queue", "asks", app="tests.apps.answers")
     assert ask(stage.broker, "asks").body == b"{}"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_keeps_who_runs_from_answering_is_said(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "asks")
     accounts.node.add_user("silent", "secret")

@@ -108,7 +108,7 @@ def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str)
         assert (delivery.message.id, delivery.message.headers) == (sent.id, sent.headers)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
     host.broker.publish("mails", [sent := message()], 600, PATIENCE)
     assert host.broker.make_due("mails", lambda _: True) == 1
@@ -267,7 +267,7 @@ def test_dead_letters_outlast_a_move_that_fails(host: Host) -> None:
     assert ids(letters(host.broker, "mails")) == buried
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_dead_letters_outlast_a_queue_that_refuses_their_copies(host: Host) -> None:
     buried = host.bury(2 * PAGE_SIZE + 100)
     host.set_policy('{"delivery-limit": 1, "max-length": 100, "overflow": "reject-publish"}')

@@ -120,7 +120,7 @@ def test_a_copy_for_a_full_queue_is_delayed(broker, consumer, rabbit_node) -> No
     rabbit_node.clear_policy(queue)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_retry_that_the_delay_queues_refuse_raises(broker, consumer, rabbit_node) -> None:
     """The consumer then buries the event."""
     queue, level = new_queue(), 23

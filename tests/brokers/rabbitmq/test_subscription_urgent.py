@@ -47,7 +47,7 @@ def test_an_urgent_queue_that_has_not_started_costs_no_connection(rabbit_node, c
         assert ids(consumer.next(queue, 1)) == [urgent_event.id]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_that_has_left_during_the_wait_gets_no_event(rabbit_node, counted):
     queue = new_queue()
     with closing(connect(rabbit_node.url)) as broker, closing(Consumer(broker)) as consumer:

@@ -55,7 +55,7 @@ def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.Complet
     return forked.run(["-m", "postroom", *words], folder, environment)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("suffix", "arguments", "difference"),
     [

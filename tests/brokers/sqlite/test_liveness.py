@@ -17,7 +17,7 @@ from tests.brokers.conformance.site import ids, messages
 from tests.brokers.sqlite.conftest import Opened, other_program
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_living_consumer_gets_what_a_dead_one_held(broker: SQLiteBroker, opened: Opened) -> None:
     dead = RemoteConsumer(broker.url)
     broker.publish("q", sent := messages(3), 0, 30)

@@ -145,7 +145,7 @@ def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(sh
     assert versions[events[2]] == "two"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[..., Shop]) -> None:
     """Python takes what it has compiled for that of any source of the same size and second."""
@@ -162,7 +162,7 @@ def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[...,
     assert its.running.end() == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None:
     its = shop()
     name = its.project.invites.replace("invites", "greetings")
@@ -187,7 +187,7 @@ def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None
     assert its.running.end() == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> None:
     its = shop()
@@ -204,7 +204,7 @@ def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> No
     assert its.running.end() == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], Running]) -> None:
     """Broken from the start, it waits for a save. Many editors first empty a file and then write it: for a moment the
@@ -221,7 +221,7 @@ def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[
     assert its.end() == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callable[[], Running]) -> None:
     mended = WORKER.format(version="one", waits=False)

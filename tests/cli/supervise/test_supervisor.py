@@ -119,7 +119,7 @@ def test_programs_go_on_when_nobody_reads_the_output(local: Project) -> None:
             process.terminate()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_workers_and_programs_run_together_and_end_together(local: Project, run: Callable[..., Running]) -> None:
     running = run("--grace", "1", web=["python", "-c", PARENT])
     family = [int(pid) for pid in running.until(r"^web     \| family (\d+) (\d+)$").groups()]
@@ -204,7 +204,7 @@ def test_an_application_with_jobs_is_told_of_the_worker(
         assert json.loads(advice[0])["program"] == "workers"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_json_lines_are_objects(local: Project, run: Callable[..., Running]) -> None:
     running = run("--json", web=["python", "-c", "import time; print('hello'); time.sleep(600)"])
     running.until("consuming")
@@ -252,7 +252,7 @@ def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
     assert "Traceback" not in running.printed()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_program_is_restarted_although_its_child_holds_its_output(run: Callable[..., Running]) -> None:
     running = run("--grace", "1", web=["sh", "-c", "sleep 600 & echo child $!; sleep 0.3; exit 3"])
     child = int(running.until(r"child (\d+)$")[1])

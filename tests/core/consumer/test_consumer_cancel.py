@@ -31,7 +31,7 @@ def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: s
     assert not stage.broker.cancel(queue, event, running=True)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_worker_that_hangs_in_c_is_killed_after_the_grace(stage: Stage) -> None:
     (event,) = stage.publish("plain", {"do": "in C", "n": 1})
     stage.consumer("--queue", "plain", "--grace", "0.5")
@@ -57,7 +57,7 @@ def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStag
     assert do == "in C" or "in act" in h.text(letter.headers, h.TRACEBACK)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_consumer_that_does_not_answer_has_not_refused(stage: Stage) -> None:
     (event,) = stage.publish("plain", {"do": "gate", "n": 1})
     consumer = stage.consumer("--queue", "plain")

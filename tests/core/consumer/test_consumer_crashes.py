@@ -63,7 +63,7 @@ def test_a_killed_executor_is_replaced_and_its_neighbours_lose_nothing(stage: St
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_comes_while_an_executor_is_replaced_is_kept(stage: Stage) -> None:
     """Not given back, only to come again at once, and again: the broker's file would always change then."""
     consumer = stage.consumer("--queue", "slow_start", app="tests.apps.slow_start")
@@ -191,7 +191,7 @@ os._exit(0)
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_a_suspect_that_comes_back_without_having_started_is_not_blamed(anywhere: Stage) -> None:
     stage = anywhere

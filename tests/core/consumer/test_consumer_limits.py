@@ -19,7 +19,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_limited_queue_uses_all_its_slots(stage: Stage) -> None:
     """Each event waits until another one runs. So they fail if a slot stays empty although events wait."""
     stage.publish("pairs", *range(200))

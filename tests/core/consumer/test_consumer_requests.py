@@ -120,7 +120,7 @@ def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
         assert raised.value.text == said
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_what_is_buried_is_told_too(stage: Stage) -> None:
     consumer(stage)

@@ -99,7 +99,7 @@ def test_executors_end_with_their_consumer(stage: Stage) -> None:
     stage.until(lambda: stage.broker.figures("two").ready == 2)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["crash", "reload"])
 def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(stage: Stage, why: str) -> None:
     source = stage.folder / "src"
@@ -123,7 +123,7 @@ def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(sta
     assert stage.broker.figures("two").ready == (why == "crash")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_thread_that_never_ends_does_not_keep_an_executor(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "clings", "--grace", "0.5", app="tests.apps.clings")
     stage.until(lambda: stage.broker.figures("clings").consumers == 1)

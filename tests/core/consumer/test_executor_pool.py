@@ -39,7 +39,7 @@ def test_declarations_that_cannot_be_decoded_fail_the_start(stage: Stage) -> Non
     assert "has a value of the wrong type: Expected `int`, got `str`" in stage.log()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_gevents_threads_are_refused(stage: Stage) -> None:
     (stage.folder / "greenlets.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{GOOD}")
     for flags in ((), ("--in-process",)):

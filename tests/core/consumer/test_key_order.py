@@ -43,7 +43,7 @@ def ends(stage: Stage, key: str) -> list[int]:
     return [int(n.partition("-")[2]) for n in stage.ns() if n.startswith(f"{key}-")]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_keys_side_by_side_each_in_order(stage: Stage) -> None:
     for number in range(30):
         for key in "abcdefgh":
@@ -85,7 +85,7 @@ def test_while_a_key_is_retried_other_keys_go_on(stage: Stage) -> None:
     assert ends(stage, "a") == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(stage: Stage) -> None:
     (bad,) = publish(stage, "ordered", "a", {"n": "a-0", "do": "segfault"})
     publish(stage, "ordered", "a", {"n": "a-1"})
@@ -133,7 +133,7 @@ def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None
     assert stage.stop(heir) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     publish(stage, "ordered", "b", {"n": "b-0", "do": "snooze for long"}, {"n": "b-1"})
@@ -148,7 +148,7 @@ def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
     assert stage.broker.figures("ordered").ready == 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @on_sqlite
 def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_place(stage: Stage) -> None:
     """RabbitMQ cannot count these in their place."""
@@ -208,7 +208,7 @@ def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stag
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_followers_go_on_when_an_event_is_cancelled_that_waits_for_its_retry(stage: Stage) -> None:
     (first, *_) = publish(stage, "ordered", "a", {"n": "a-0", "do": "snooze for long"}, {"n": "a-1"}, {"n": "a-2"})
     consumer = stage.consumer("--queue", "ordered", app=APP)

@@ -15,7 +15,7 @@ def lines(stage: Stage) -> list[dict[str, Any]]:
     return [json.loads(line) for line in whole]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_line_for_each_event_and_each_failure(stage: Stage) -> None:
     """With the event's id, the attempt and the next try; and never with the payload."""
     good, bad = stage.publish("plain", {"n": 1, "secret": "hushhush"}, {"do": "fail", "n": 2, "secret": "hushhush"})
@@ -50,7 +50,7 @@ def test_each_event_has_its_duration(stage: Stage) -> None:
         assert stage.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_event_is_done_also_if_nobody_reads_its_line(stage: Stage) -> None:
     """The terminal was closed, for example."""
     for n, place in enumerate(((), ("--in-process",))):
@@ -66,7 +66,7 @@ def test_an_event_is_done_also_if_nobody_reads_its_line(stage: Stage) -> None:
     assert stage.ns() == [0, 1, 10, 11]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_traceback_at_the_first_failure_and_once_for_all_that_fail_alike(stage: Stage) -> None:
     """The text of the exception may differ. Another error has a traceback of its own."""
     alike = stage.publish("plain", *({"do": "fail", "text": f"no {n}"} for n in range(20)))
@@ -81,7 +81,7 @@ def test_a_traceback_at_the_first_failure_and_once_for_all_that_fail_alike(stage
     assert "in delegating" in other["exception"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_traceback_of_events_that_have_no_second_attempt(stage: Stage) -> None:
     stage.publish("single", "bad", "bad")
     stage.consumer("--queue", "single", app="tests.apps.contexts")

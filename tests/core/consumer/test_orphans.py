@@ -95,7 +95,7 @@ def test_it_is_lost_when_the_reports_end(simulated):
     assert tasks.story("a") == ["begin", "WorkerLostError", "errback"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(long_runs.size(2, 12)))
 def test_outages_lose_and_repeat_no_task(simulated, seed):
     tasks, chance = Tasks(simulated), random.Random(seed)

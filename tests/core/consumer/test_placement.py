@@ -77,7 +77,7 @@ def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
     assert len(simulated.effects("stop")) == 3
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_who_asks_hears_of_that_queue_alone(stage: Stage) -> None:
     consumer = start_without_mail(stage)
     why = "its executor does not start: ConnectionError: no answer from its server"
@@ -161,7 +161,7 @@ def test_a_suspect_whose_worker_cannot_start_goes_back_marked(simulated: Simulat
     assert (simulated.ns(), attempts(simulated, 3)) == ([3], [1, 1])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     stage = either
     for queue in QUEUES:
@@ -221,7 +221,7 @@ def start_with(stage: Stage, fault: str, *flags: str) -> Process:
     return stage.consumer("--all", *flags, app=APP)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--processes", "2")])
 def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage, flags: tuple[str, ...]) -> None:
     consumer = start_with(stage, "fatal-mail", *flags)

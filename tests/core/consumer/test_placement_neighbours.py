@@ -40,7 +40,7 @@ def test_all_together(stage: Stage) -> None:
     assert all(effect["same"] for effect in stage.effects("stop"))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "queues",
     [("signals", "connection_of_import"), ("signals_in_start", "signals")],
@@ -56,7 +56,7 @@ def test_two_that_need_the_main_thread(either: Stage, queues: tuple[str, str]) -
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_one_needs_the_main_thread_when_new_code_has_taken_over(stage: Stage) -> None:
     """The old code has no further executors then."""
     consumer = stage.consumer("--queue", "signals", "--queue", "connection_of_import", app=APP)

@@ -211,7 +211,7 @@ def test_recycling_after_each_event_does_not_turn_threads_into_processes(simulat
     assert most_at_once(simulated) <= 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_thousand_queues_do_not_need_a_thousand_threads(stage):
     consumer = stage.consumer("--all", app="tests.apps.thousand")
     for first in range(0, 200, 20):

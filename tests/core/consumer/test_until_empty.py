@@ -28,7 +28,7 @@ def run(stage, queues, *flags, **more):
     return consumer.poll()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("anywhere", "mode"),
     [
@@ -62,7 +62,7 @@ def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     assert sorted(anywhere.ns()) == list(range(6))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_it_waits_for_events_that_it_has_postponed_for_a_limit(simulated):
     simulated.publish("by_key", *({"n": n} for n in range(260)), headers={h.LIMIT_KEY: "one"})
     assert run(simulated, ["by_key"]) == 0, simulated.log()
@@ -100,7 +100,7 @@ def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
     assert anywhere.ns() == [3]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
     anywhere.publish("plain", {"do": "gate", "n": 1})

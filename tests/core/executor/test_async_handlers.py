@@ -38,7 +38,7 @@ def test_a_crash_in_a_batch_buries_only_its_event(simulated: SimulatedStage) -> 
     assert [each["ns"] for each in simulated.effects("batch")] == [[0]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_middleware_and_on_buried_run_on_the_loop_for_both_kinds_of_worker(stage: Stage) -> None:
     queues = ("single", "synchronous")
     bad = {stage.publish(queue, {"n": 1}, {"n": 2, "do": "fail"})[1] for queue in queues}

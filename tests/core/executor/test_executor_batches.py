@@ -59,7 +59,7 @@ def test_events_that_are_done_never_run_again(
     assert_each_is_sent_once(simulated, queue, do, size, bad)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_events_that_are_done_survive_the_death_of_a_real_executor(stage: Stage) -> None:
     assert_each_is_sent_once(stage, "mails", "os._exit", 8, 5)
 

@@ -17,7 +17,7 @@ def test_each_event_begins_with_the_context_of_its_worker(stage: Stage, flags: t
     assert found == {(queue, "nobody", queue == "single") for queue in queues}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_functions_of_on_buried(stage: Stage) -> None:
     stage.publish("single", "bad", "bad")
     stage.consumer("--queue", "single", app="tests.apps.contexts")

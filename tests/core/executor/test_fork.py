@@ -188,7 +188,7 @@ def test_a_template_that_has_died_is_made_again(stage):
     stage.until(lambda: templates(consumer.pid) not in ([], [first]))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_only_a_successful_reload_changes_the_code_of_new_executors(stage):
     write(stage)
     consumer = start(stage)

@@ -110,7 +110,7 @@ def sell(event: int) -> None:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "environment",
     [{}, {"DEBUG": "1"}, {"OWN": "1"}],

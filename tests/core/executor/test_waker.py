@@ -42,7 +42,7 @@ def assert_interrupted(stage: Stage, ways: list[str], error: str) -> None:
         stage.until(lambda: not any(map(alive, family(stage, how))))  # noqa: B023
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_shutdown_interrupts_blocked_jobs(stage: Stage) -> None:
     ways = ["http.client", "send", "run"]
     stage.publish("blocked", *ways)

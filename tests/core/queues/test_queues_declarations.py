@@ -438,7 +438,7 @@ def test_a_whole_number_may_be_written_as_1e6() -> None:
     assert repr(Queue("typed", max_bytes=1e6).max_bytes) == "1000000"  # type: ignore[call-overload]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_script_that_is_imported_again_declares_its_queues_again(tmp_path: Path) -> None:
     (tmp_path / "web.py").write_text(
         "from dataclasses import dataclass\n"

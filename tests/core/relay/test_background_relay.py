@@ -209,7 +209,7 @@ def outbox_is_empty(session: Any) -> bool:
     return session.execute("SELECT count(*) FROM postroom_outbox").fetchone() == (0,)  # type: ignore[no-any-return]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_it_publishes_what_greenlets_commit(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.core.relay.greenlets", str(tmp_path / "shop.db")]
     subprocess.run(command, check=True, timeout=PATIENCE)

@@ -131,14 +131,14 @@ def test_children_of_an_executor_use_its_broker(shop: Shop, top: str, flags: lis
     assert shop.mails() == {file: 4}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_children_that_import_the_settings_use_them(shop: Shop) -> None:
     shop.write("postroom.configure(broker='sqlite:///own.db')")
     assert shop.run("", "shop.everywhere()") == ["published"] * 4
     assert shop.mails() == {"own.db": 4}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "file"), [("broker='sqlite:///own.db'", "own.db"), ("namespace='eu'", "postroom.eu.db")]
 )

@@ -21,7 +21,7 @@ def import_slowly(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
     runtime.override(broker="memory://slow-imports", publish_timeout=0.1)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_slow_imports_neither_fail_a_publish_nor_use_up_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     import_slowly(5.5, monkeypatch)
     _, timeout = runtime.current().broker_for([Message(new_id(), b"{}", {}, time.time())])

@@ -36,7 +36,7 @@ def result(stage, queue, event):
     return event_status(queue, event).result
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["mails", "async_mails"])
 def test_a_stop_leaves_a_flow_between_two_steps(stage, queue):
     event = queue_json_publish(queue, None)
@@ -57,7 +57,7 @@ def test_the_name_of_a_step_does_not_replace_the_progress_of_its_flow(stage):
     stage.until(lambda: stage.ns("begin") and event_status("mails", event).progress == Progress(1, 2, "sending"))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_attempts_and_crashes_are_counted_for_each_step(stage):
     event = queue_json_publish("killed", None)
     stage.consumer("--queue", "killed", app=APP)
@@ -111,7 +111,7 @@ def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
     assert [result(stage, "orders", event) for event in ("paid", "unpaid")] == [20, "too late"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_running_flow_is_interrupted_and_compensates(stage):
     event = queue_json_publish("trips", None)
     stage.consumer("--queue", "trips", app=APP)

@@ -123,7 +123,7 @@ def test_any_program_survives_any_history(examples):
         raise
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
 @pytest.mark.parametrize("interval", [long_runs.size(7, 1)])
 def test_an_order_survives_a_fault_at_any_point(fault, interval):

@@ -168,7 +168,7 @@ def test_a_requeue_retries_an_item_whose_failure_arrived_again_while_the_flow_wa
     assert (event_status("shop", event).state, effects) == ("done", ["pack"])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_loop_with_restart_keeps_few_rows_and_loses_no_notification(postroom):
     @flow("chat")
     def chat(run, total: int):

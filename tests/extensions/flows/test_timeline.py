@@ -113,7 +113,7 @@ def test_a_dead_flow_names_its_step(run, capsys):
     assert groups == [("2", f"insure: {ERROR}"), ("1", f"book: {ERROR}")]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_an_async_flow_records_its_caught_step(kind, request, tmp_path, monkeypatch):
     app = "tests.apps.rentals"

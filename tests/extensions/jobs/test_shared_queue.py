@@ -230,7 +230,7 @@ def test_what_the_code_does_not_know_uses_none_of_the_rate(anywhere):
     assert anywhere.ns() == [3]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_commands_find_the_id_that_enqueue_returns(stage):
     enqueue(stage, "print('id:', known.enqueue(1))")
     event_id = stage.log().partition("id: ")[2].split()[0]

@@ -353,7 +353,7 @@ def test_mistakes_say_what_to_do(postroom):
         kept.output("any", after="1; DROP")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_reader_follows_a_running_job_through_a_crash(anywhere, saas):
     anywhere.consumer("--all", app=SAAS)
     event_id = saas.answer.enqueue(["a", "b", "c"], crashes=True)

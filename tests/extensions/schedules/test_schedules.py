@@ -185,7 +185,7 @@ def test_a_periodic_job_may_have_parameters_with_defaults(postroom):
     assert ran == [(30, "never"), (7, "never"), (30, "today")]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_two_consumers_run_each_time_once_and_a_rollback_sets_nothing(anywhere, saas):
     for _ in range(2):
         anywhere.consumer("--all", app=SAAS)

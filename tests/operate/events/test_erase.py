@@ -85,7 +85,7 @@ def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_
     assert max(each.headers.get("x-delivery-count", 0) for each in left) <= 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     queues = tmp_path / "shop" / "queues.py"

@@ -87,7 +87,7 @@ def test_a_queue_does_not_crowd_a_small_service(simulated):
     assert "because more have slowed its jobs down" in bottleneck(simulated, "crowds")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
     backlog(simulated, "unreliable", 900)
     start(simulated)
@@ -95,7 +95,7 @@ def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
     assert most_at_once(simulated) >= 64
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_hanging_queue_leaves_room_for_another(simulated):
     simulated.publish("waits", *[{}] * 600, *[{"seconds": 100}] * 400)
     start(simulated)

@@ -27,7 +27,7 @@ def pay(order: str) -> None:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     (local.folder / "shop" / "workers.py").write_text(WORKERS)
     local.ok("publish", "orders", stdin="".join(f"{number}\n" for number in range(14)))
@@ -58,7 +58,7 @@ def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pyte
     assert partly.what.endswith("; 1 more began to wait for it later")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "reported"), [(None, 0), (86_400, 1)])
 def test_a_restarted_flow_without_a_timeout_is_idle(
     local: Project, monkeypatch: pytest.MonkeyPatch, timeout: int | None, reported: int

@@ -77,7 +77,7 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(local: Proj
         assert "fails" not in local.command("doctor").out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) -> None:
     edit(local, "queues", "max_attempts=1", 'search_by=["email"]')
     edit(local, "workers", "    if event.team == 13:", "    import time; time.sleep(0.3)\n    if event.team == 13:")
@@ -88,7 +88,7 @@ def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) 
         assert "that key is email=a@example.com" in local.command("doctor").out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Project) -> None:
     edit(local, "queues", "max_attempts=1", 'rate="1/m", limit_by=lambda event: event.email')
     with consuming(local) as consumer:
