@@ -9,7 +9,7 @@
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
   except for the expected log lines in ``REWORDED`` and ``STATE_WORDS``. Test files that cannot be imported because
   they use private names are counted apart. So are pages whose email settings Django 6.1 itself refuses; Python 3.11
-  has Django 5.2, and runs them too.
+  has Django 5.2, and runs them too. A release's commit as the row runs only its programs.
 """
 
 import base64
@@ -35,7 +35,7 @@ from testbed.waiting import PATIENCE
 
 RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04")
 WITHOUT_LINES = "26e77323"
-ROWS = ("upgrade", "keys", "formats", "programs")
+ROWS = ("upgrade", "keys", "formats", "programs", *RELEASES)
 KEYED_APP = "soaks.apps.keyed_deploy"
 KEYED_EVENTS = 150
 """How many events each queue gets from each of the three consumers' releases."""
@@ -50,7 +50,10 @@ EVENTS = 100
 FIRST_ALERT = 240.0
 """Seconds within which a consumer reports a dead letter."""
 MANUAL = ("--noconftest", "-n", "3", "tests/docs/test_pages.py::test_what_the_page_shows_works")
+EXAMPLE = ("--continue-on-collection-errors", "--override-ini=markers=medium\nslow")
+"""The example of 0.5 uses these markers without declaring them."""
 REFUSED_BY_DJANGO = "Deprecated email settings are not allowed when MAILERS is defined"
+SIZE_LINE = "… info this worker has …\n"
 REWORDED = {
     "9828227": [
         ("docs/tutorial.md", "01… buried:", "01… is a dead letter:"),
@@ -59,6 +62,15 @@ REWORDED = {
     "ad953c2": [
         ("docs/how-to/flows.md", "consuming orders,", "consuming orders, orders.signals,"),
         ("docs/how-to/flows.md", "runs again in 604800 s:", "is suspended:"),
+    ],
+    "08484d04": [
+        (page, f"consuming {queues}\n", f"consuming {queues}\n{SIZE_LINE}")
+        for page, queues in (
+            ("README.md", "send_invite"),
+            ("docs/tutorial.md", "send_receipt"),
+            ("docs/how-to/jobs.md", "send_invite"),
+            ("docs/how-to/schedules.md", "clean, remind"),
+        )
     ],
 }
 """The page, the released text and today's text of log lines. Their wording is not part of the public interface."""
@@ -91,7 +103,9 @@ def run(short: bool = False, row: str | None = None) -> Result:
             released = _export(RELEASES[-1], here.folder / "old") / "src"
             _hand_over(here, f"{broker}_upgrade", released, PRODUCT, result)
             _hand_over(here, f"{broker}_downgrade", PRODUCT, released, result)
-    for release in RELEASES if row in (None, "programs") and not short else ():
+    for release in RELEASES:
+        if short or row not in (None, "programs", release):
+            continue
         with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
             _programs(release, _export(release, Path(folder)), result)
     return result
@@ -198,9 +212,9 @@ def _programs(release: str, root: Path, result: Result) -> None:
         for pattern, replacement in STATE_WORDS.items():
             text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
         path.write_text(text, "utf-8")
-    cases = _pytest(root / "examples" / "chat", "--continue-on-collection-errors") + _pytest(root, *MANUAL)
+    cases = _pytest(root / "examples" / "chat", *EXAMPLE) + _pytest(root, *MANUAL)
     failures = [(case, its) for case in cases for its in case if its.tag in ("failure", "error")]
-    private = [case for case, its in failures if its.get("message") == "collection failure"]
+    private = [case for case, its in failures if "ImportError while importing test module" in (its.text or "")]
     outdated = [case for case, failure in failures if REFUSED_BY_DJANGO in (failure.text or "")]
     for case, its in failures:
         progress(f"{release}: {case.get('name')}: {(its.text or '').strip()[-600:]}")
