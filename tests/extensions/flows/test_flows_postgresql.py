@@ -28,6 +28,7 @@ CASES = {
 }
 """The queue of each flow, by the place at which the fault finds it."""
 PARALLEL_CASES = 4
+UNFINISHED_EVENTS = "SELECT (SELECT count(*) FROM postroom.events) + (SELECT count(*) FROM postroom.delayed)"
 
 
 @pytest.fixture
@@ -104,6 +105,9 @@ def test_a_failover_repeats_the_steps_that_the_replica_lacks(stage, primary, rep
         stage.open_gate("after")
     replica.promote()
     stage.until(lambda: "the broker is back" in stage.log())
+    stage.open_gate("after")
+    stage.until(lambda: replica.value(UNFINISHED_EVENTS, "shop") == 0)
+    assert {event_status(*each).state for each in flows} == {"done"}
     assert finish(stage, flows, replica) == sorted(CASES)
 
 
