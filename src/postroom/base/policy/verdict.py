@@ -5,7 +5,6 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from postroom.base.formatting import counted
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers, Message
@@ -258,7 +257,8 @@ def after_crash(message: Message, cause: ExitCause, limits: Limits, moment: Mome
     crashes = lost_executors - h.number(headers, h.TIMEOUT_KILLS)
     if crashes >= limits.max_crashes and not is_timeout:
         exhausted_limit = "max_crashes"
-        reason = f"it killed {counted(crashes, 'executor')}; {cause.describe('the last')}"
+        executors = "1 executor" if crashes == 1 else f"{crashes} executors"
+        reason = f"it killed {executors}; {cause.describe('the last')}"
     elif attempts >= limits.max_attempts:
         exhausted_limit = "max_attempts"
         reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
