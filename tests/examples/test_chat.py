@@ -18,7 +18,7 @@ from urllib.request import HTTPCookieProcessor, build_opener
 import pytest
 
 from testbed.postgres import Postgres
-from testbed.rabbit import free_ports
+from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests.examples.conftest import Run
 
@@ -112,6 +112,13 @@ def sqlite_away(run: Run) -> Iterator[None]:
         broker.execute("ROLLBACK")
 
 
+@contextlib.contextmanager
+def rabbitmq_away(node: RabbitNode) -> Iterator[None]:
+    node.kill()
+    yield
+    node.start()
+
+
 WAIT = 2.0  # seconds: the chat's publish timeout, which who waits for the broker would wait for, each time
 
 
@@ -129,9 +136,19 @@ SOON = {"CHAT_PUSH_AFTER": "1", "CHAT_MAIL_AFTER": "3", "CHAT_REMIND_AFTER": "86
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="by the parent's death signal")
-def test_it_goes_on_without_the_broker_until_it_is_killed(start: Callable[..., Run]) -> None:
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def test_it_goes_on_without_the_broker_until_it_is_killed(
+    start: Callable[..., Run], kind: str, request: pytest.FixtureRequest
+) -> None:
     """What people do succeeds while the broker is away. The mails come later, each once, and can be answered."""
-    run = start("--port", str(free_ports(1)[0]), **SOON)
+    port = str(free_ports(1)[0])
+    if kind == "sqlite":
+        run = start("--port", port, **SOON)
+        away = sqlite_away(run)
+    else:
+        node = request.getfixturevalue("rabbit_node")
+        run = start("--port", port, "--broker", node.url, **SOON)
+        away = rabbitmq_away(node)
     browser = Browser(run.url)
     browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
     page, _ = browser.post("/t/babbage/invite/", addresses="guest@example.com bounce@example.com")
@@ -140,7 +157,7 @@ def test_it_goes_on_without_the_broker_until_it_is_killed(start: Callable[..., R
     assert mails_to(browser, "guest@") == 1
 
     guests = [f"late{number}@example.com" for number in range(20)]
-    with sqlite_away(run):
+    with away:
         page = at_once(lambda time: browser.post("/t/babbage/invite/", addresses=" ".join(guests[time::3])))
         assert "6 invitations on the way" in page
         page = at_once(lambda time: browser.post("/t/babbage/c/general/", text=f"@Grace, the broker is away. {time}"))
