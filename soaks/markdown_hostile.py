@@ -2,7 +2,8 @@
 
 Held if Chromium runs nothing and loads nothing, if each text takes at most a second of computing time, and if
 CommonMark's examples are rendered as CommonMark says. The long form gets all 652 from the source package of
-markdown-it-py, over the network. The short form has a few of our own.
+markdown-it-py, over the network. The short form has a few of our own, and only compares the times with
+that of a harmless text.
 """
 
 import json
@@ -93,6 +94,9 @@ REPEATED = (
     "\ud800", "\u202e", "\u200d", "\U0001f389",
 )  # fmt: skip
 
+ORDINARY = "*a* " * (MAX_TEXT_LENGTH // 4)
+"""A harmless text of the greatest length, which shows how fast the machine is."""
+
 
 def run(short: bool = False) -> Result:
     """All attacks, and 500 random mixtures of them; every sixth and 10 mixtures in the short form."""
@@ -121,7 +125,11 @@ def run(short: bool = False) -> Result:
     progress(f"{len(texts)} texts are rendered")
     result.note(slowest_text=slowest[1])
     result.at_least("texts", len(texts), 90 if short else 900)
-    result.at_most("slowest", slowest[0], 1)
+    started = time.thread_time()
+    render(ORDINARY)
+    result.at_most("slowest_to_ordinary", slowest[0] / (time.thread_time() - started), 12)
+    if not short:  # Beside other tests, the same text takes twice the computing time.
+        result.at_most("slowest", slowest[0], 1)
     for figure, value in _seen_by_chromium(pages).items():
         result.at_most(figure, value, 0)
     return result
