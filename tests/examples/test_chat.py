@@ -140,7 +140,7 @@ SOON = {"CHAT_PUSH_AFTER": "1", "CHAT_MAIL_AFTER": "3", "CHAT_REMIND_AFTER": "86
 def test_it_goes_on_without_the_broker_until_it_is_killed(
     start: Callable[..., Run], kind: str, request: pytest.FixtureRequest
 ) -> None:
-    """What people do succeeds while the broker is away. The mails come later, each once, and can be answered."""
+    """Requests succeed during an outage of the broker. Afterwards each mail is sent once, and can be answered."""
     port = str(free_ports(1)[0])
     if kind == "sqlite":
         run = start("--port", port, **SOON)

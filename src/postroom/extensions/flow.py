@@ -91,7 +91,8 @@ class DeclareFlow(AssignQueue, frozen=True):
         keep_results: The seconds for which the result is kept. The default is 7 days.
         using: The alias of Django's database for ``Run.once``.
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one flow,
-            however many workers run. Each parameter needs a default. By default, runs do not overlap.
+            however many workers run. Each parameter needs a default, unless the only one takes the ``Tick``. By
+            default, runs do not overlap.
         missed: What is enqueued for the times when no worker ran: a flow for the ``"latest"``, one for ``"all"`` of
             them (up to 1,000), or ``"none"``.
         limit: How many flows may execute at the same time, on all workers together. A flow that waits does not count.
