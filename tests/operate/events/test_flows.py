@@ -258,6 +258,21 @@ def test_the_notification_of_a_rewound_wait_is_not_shown(postroom: Room) -> None
     assert {name: step.state for name, step in steps(event).items()} == {"wait_for approved": "begun"}
 
 
+@pytest.mark.parametrize(("whole", "longer"), [("user-1", "user-12"), ("ann", "anna")])
+def test_a_flow_that_has_not_begun_is_not_taken_for_one_with_a_longer_id(
+    postroom: Room, whole: str, longer: str
+) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        run.wait_for("paid")
+
+    sell.with_options(job_id=longer).enqueue("a")
+    postroom.drain()
+    sell.with_options(job_id=whole).enqueue("b")
+    assert inspect_flow(broker(), "shop", whole).flow.id == whole
+    assert inspect_flow(broker(), "shop", longer[:2]).flow.id == longer
+
+
 def test_what_cannot_be_rewound(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, order: str) -> None:

@@ -29,6 +29,10 @@ from postroom.extensions.results.flow_rows import FlowRows, count_by_state, flow
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import FlowState
 
+from .abbreviations import abbreviates, names_another_event
+
+MAX_CANDIDATES: Final = 100  # of the flows whose ids begin with a text, so many are examined
+
 StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
 STATES: Final[dict[FlowState, StateName]] = {
     FlowState.DEAD: "dead",
@@ -220,17 +224,20 @@ def _flow(stored: FlowRows, queue: str, event: str, row: Row) -> Flow:
 
 
 def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
-    """Returns the flow with this id, or the only unfinished one whose id begins like this. None if there is none, or
+    """Returns the flow with this id, or the only unfinished one whose id this abbreviates. None if there is none, or
     if it has done no step. Raises PostroomError if there are several."""
     stored = flow_rows_of(broker, queue)
     row = stored.one(beginning)
     if row is not None:
         return _flow(stored, queue, beginning, row)
-    ids = stored.beginning_with(beginning, 2)
+    candidates = stored.beginning_with(beginning, MAX_CANDIDATES)
+    ids = [flow_id for flow_id in candidates if abbreviates(beginning, flow_id)]
+    if not ids or names_another_event(broker, queue, beginning, ids[0]):
+        return None
     if len(ids) > 1:
         those = f"{safe(ids[0])} and {safe(ids[1])} among them"
         raise PostroomError(f"several flows of {queue!r} begin with {beginning!r}, {those}: give more of the id")
-    return find_flow(broker, queue, ids[0]) if ids else None
+    return find_flow(broker, queue, ids[0])
 
 
 def summarize_flow(flow: Flow) -> str:
