@@ -22,7 +22,7 @@ from tests.project import Project
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-pytest_plugins = ["tests.isolation", "tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.isolation"]
 
 SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 

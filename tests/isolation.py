@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import sysconfig
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -17,12 +18,17 @@ from xdist.scheduler import LoadScopeScheduling
 import postroom
 from postroom.core.runtime import runtime
 from tests.django_projects.projects import PROJECTS, ROOT
+from tests.tiers import TIERS, Tier
 
 LIBRARIES = tuple(
     {str(Path(postroom.__file__).parent), *map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))}
 )
 
 PROJECT_FOLDERS = [f"{(project.folder / project.tests).relative_to(ROOT)}/" for project in PROJECTS]
+
+USUAL_SECONDS = {Tier.short: 0.2, Tier.medium: 1, Tier.slow: 5}
+WITH_LONG_TESTS = ("tests/soaks/", "tests/examples/", "tests/docs/")
+"""A slow test in these folders takes several times as long as others."""
 
 
 class FileScheduling(LoadScopeScheduling):
@@ -43,7 +49,27 @@ class FileScheduling(LoadScopeScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
+    config.option.loadscopereorder = config.getoption("tier") is not None
     return FileScheduling(config, log)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Has a run of all tiers begin with the longest files, so that its processes end together. By itself, xdist
+    begins with the files that have the most tests, which leaves the soaks to the end."""
+    if config.getoption("tier") is not None or not hasattr(config, "workerinput"):
+        return
+    seconds: Counter[str] = Counter()
+    for item in items:
+        tier = config.stash[TIERS][item.nodeid]
+        is_long = tier is Tier.slow and item.nodeid.startswith(WITH_LONG_TESTS)
+        seconds[_file_or_project(item)] += USUAL_SECONDS[tier] * (6 if is_long else 1)
+    items.sort(key=lambda item: -seconds[_file_or_project(item)])
+
+
+def _file_or_project(item: pytest.Item) -> str:
+    file = item.nodeid.partition("::")[0]
+    return next(filter(file.startswith, PROJECT_FOLDERS), file)
 
 
 @pytest.fixture(scope="module", autouse=True)
