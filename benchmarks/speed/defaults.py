@@ -21,7 +21,6 @@ from contextlib import suppress
 import pika
 from msgspec import Struct
 
-from postroom.core.consumer.housekeeping_timer import FIRST_CLEANUP_DELAY
 from testbed import processes
 from testbed.rabbit import RabbitNode, kill_group
 from testbed.result import Result, progress
@@ -237,5 +236,5 @@ def _idle_memory(node: RabbitNode, command: str) -> float:
         consumer = here.start("-m", *command.split(), SYSTEM="postroom")
         if not until(lambda: bool(serving_executors_of(consumer.pid)), PATIENCE):
             raise RuntimeError(f"{command} does not start:\n{here.log()[-3000:]}")
-        time.sleep(FIRST_CLEANUP_DELAY + 3)  # A cleanup imports the broker's driver into an executor.
+        time.sleep(3)
         return _memory(consumer.pid)

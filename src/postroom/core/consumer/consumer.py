@@ -109,8 +109,9 @@ async def consume(options: Options, watch: Watch) -> int:
     start = Start(
         options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named, options.pool
     )
-    on_update = partial(stop.give_up, UPDATED)
-    executors = Executors(start, options.usual_grace, options.kill_after, loop, on_update, options.until_empty)
+    executors = Executors(
+        start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
+    )
     health, endpoint = Health(), None
     try:
         if options.health is not None:

@@ -73,7 +73,7 @@ class Template:
 class Executors:
     """All executors of this consumer. ``grace`` is the seconds that one gets to exit, and ``kill_after`` the seconds
     from a soft time limit to the hard one. ``on_update`` is called if Postroom itself was updated after the first
-    executor started, so that no further one can start. ``until_empty`` says that the consumer may exit soon."""
+    executor started, so that no further one can start."""
 
     def __init__(
         self,
@@ -82,7 +82,6 @@ class Executors:
         kill_after: float,
         loop: asyncio.AbstractEventLoop,
         on_update: Callable[[], None],
-        until_empty: bool,
     ) -> None:
         self._start = start
         self.grace = grace
@@ -93,7 +92,7 @@ class Executors:
         self.template = Template()
         """The template of the code that is being served."""
         self.is_shutting_down = False
-        self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping, is_brief=until_empty)
+        self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
         self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
         self._first_declared: Declared | None = None

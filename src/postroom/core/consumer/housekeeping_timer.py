@@ -16,10 +16,6 @@ from postroom.core.executor.protocol import CleanUp, ForwardLeftovers
 FORWARD_INTERVAL: Final = 5.0
 """Seconds between two looks into the outboxes. This can be slow, because each process forwards its own commits."""
 
-FIRST_CLEANUP_DELAY: Final = 5.0
-"""Seconds from the start to the first cleanup. It imports the broker's driver into an executor, which would slow down
-the jobs that have waited for this worker."""
-
 CLEANUP_INTERVAL: Final = 60.0
 """Average seconds from the end of a cleanup to the next one."""
 
@@ -28,29 +24,21 @@ REPEAT_INTERVAL: Final = 1.0
 
 
 class HousekeepingTimer:
-    """Passes requests for housekeeping to ``send``, which may drop them. A consumer that ``is_brief`` may exit
-    within ``FIRST_CLEANUP_DELAY``, so its first cleanup begins at once."""
+    """Passes requests for housekeeping to ``send``, which may drop them."""
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, send: Callable[[CleanUp | ForwardLeftovers], None], is_brief: bool
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, send: Callable[[CleanUp | ForwardLeftovers], None]) -> None:
         self._loop = loop
         self._send = send
-        self._is_brief = is_brief
         # Two containers can have the same host name and process id.
         self._relay = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
         self._forwarding: asyncio.TimerHandle | None = None
         self._cleanup: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Starts the timers, unless it has done so before."""
-        if self._forwarding is not None:
-            return
-        self._forward()
-        if self._is_brief:
+        """Sends the first requests now, unless it has started before."""
+        if self._forwarding is None:
+            self._forward()
             self._clean_up()
-        else:
-            self._cleanup = self._loop.call_later(FIRST_CLEANUP_DELAY, self._clean_up)
 
     def cleaned_up(self) -> None:
         """Schedules the next cleanup. Its time is random, so that workers which have started together drift apart."""

@@ -76,7 +76,7 @@ def run(
     if health is not None:
         wait(serve(health, {"/healthz": Health().page}))
     wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
-    housekeeping = _start_housekeeping(loop, until_empty)
+    housekeeping = _start_housekeeping(loop)
     schedules = SchedulePublishers(broker, consumer.deliveries.missed_ticks.is_blocked)
     metrics = MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
@@ -103,7 +103,7 @@ def run(
     return 1 if problem else 0
 
 
-def _start_housekeeping(loop: asyncio.AbstractEventLoop, until_empty: bool) -> Housekeeping:
+def _start_housekeeping(loop: asyncio.AbstractEventLoop) -> Housekeeping:
     housekeeping = Housekeeping()
 
     def cleaned_up() -> None:
@@ -115,7 +115,7 @@ def _start_housekeeping(loop: asyncio.AbstractEventLoop, until_empty: bool) -> H
         else:
             housekeeping.forward(request.relay)
 
-    timer = HousekeepingTimer(loop, serve_request, is_brief=until_empty)
+    timer = HousekeepingTimer(loop, serve_request)
     loop.call_soon_threadsafe(timer.start)
     return housekeeping
 
