@@ -18,7 +18,8 @@ from testbed.scene import scene
 
 ROUNDS = 3
 MOST_SECONDS = 330
-DRAIN = 10_000
+DRAIN = 100_000
+"""Enough for seconds of work. A new worker's first cleanup imports psycopg into an executor, which takes 0.2 s."""
 MILLION, THOUSAND = 1_000_000, 1000
 ONE_BY_ONE, SIXTEEN_THREADS, MANY, WINDOW = 1000, 4000, 20_000, 1000
 STEADY, A_SECOND = 400, 100
