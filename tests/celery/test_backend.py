@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from testbed.database import Database
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, eventually
 
 from .without_redis import BROKERS, Site
 
@@ -72,12 +72,10 @@ def test_workers_delete_expired_results(site: Site) -> None:
         app.conf.result_expires = 0.001
         app.backend.mark_as_done("old", 1)
     """)
-    consumer = site.consume()
+    site.consume()
     site.client("same.apply_async([1], task_id='new').get(PATIENCE)")
-    consumer.terminate()
-    consumer.wait(PATIENCE)
-    with closing(sqlite3.connect(site.folder / "postroom.db")) as connection:
-        assert connection.execute("SELECT event FROM results").fetchall() == [("celery-task-meta-new",)]
+    with closing(sqlite3.connect(site.folder / "postroom.db", timeout=PATIENCE)) as connection:
+        eventually(lambda: connection.execute("SELECT event FROM results").fetchall() == [("celery-task-meta-new",)])
 
 
 def test_get_polls_quickly_at_first_and_times_out(site: Site) -> None:

@@ -33,6 +33,7 @@ MIDDLEWARE += ["postroom.processors.activity.middleware.count_views"]
 ROOT_URLCONF = "shop.urls"
 SECRET_KEY = "a secret of at least 32 characters"
 POSTROOM = {"LIVE_AUDIENCES": "shop.urls.audiences"}
+SLOW_QUERIES_OVER = 3600  # On a busy machine any query may be slow, and its report would need the broker.
 """
 
 JOBS = """

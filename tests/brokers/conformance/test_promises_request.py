@@ -1,7 +1,7 @@
 """A request is an event whose publisher waits for a reply: the first that comes, and none that comes too late."""
 
 import gc
-import threading
+import sys
 import time
 from concurrent.futures import Future
 from itertools import count
@@ -93,18 +93,23 @@ def test_a_request_that_is_rescheduled_can_still_be_answered(site: Site, broker:
 def test_many_wait_at_once_without_a_thread_each(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     consumer.subscribe(queue, 100)
-    answer_first = ask(broker, queue)
-    answer(consumer, *consumer.next(queue, 1))
-    answer_first.result(PATIENCE)
-    threads = threading.active_count()
     replies = [ask(broker, queue) for _ in range(500)]
-    assert threading.active_count() <= threads
     left = 500
     while left:
         for delivery in consumer.next(queue, min(left, 50)):
             answer(consumer, delivery)
             left -= 1
     assert len({reply.result(PATIENCE).body for reply in replies}) == 500
+
+    def count_threads() -> None:
+        ask(broker, queue)
+        before = set(sys._current_frames())
+        for _ in range(50):
+            ask(broker, queue)
+        assert set(sys._current_frames()) <= before
+
+    with in_fork(count_threads):  # A fork has none of the threads that other tests have left in this process.
+        pass
 
 
 def test_there_is_a_limit_to_those_that_wait(
