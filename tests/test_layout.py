@@ -102,3 +102,11 @@ def test_the_consumer_asks_the_gate_and_the_recovery_but_not_which_they_are(modu
 def test_dir_lists_the_names_that_are_imported_late():
     code = "import postroom; assert 'flow' not in vars(postroom); assert {*postroom.__all__} <= {*dir(postroom)}"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_group_that_a_pattern_repeats_possessively_is_atomic():
+    """Write ``(?>…)*+``. Before Python 3.11.5, as on Debian 12, ``(?:…)*+`` may keep a part of a repetition that has
+    failed (CPython issues 100061 and 106052)."""
+    texts = {file: file.read_text("utf-8") for file in (ROOT / "src").rglob("*.py")}
+    wrong = [file for file, text in texts.items() if len(re.findall(r"(?<!\\)\)[*+?]\+", text)) > text.count("(?>")]
+    assert wrong == []

@@ -4,7 +4,7 @@ import re
 from contextlib import closing
 from typing import Any, Final
 
-_START: Final = r"(?:\s|\(|--[^\n]*\n|/\*.*?\*/)*+"  # what may precede the first word
+_START: Final = r"(?>\s|\(|--[^\n]*\n|/\*.*?\*/)*+"  # what may precede the first word
 _QUERY: Final = re.compile(
     rf"{_START}(?:select|values|with\b(?!.*\b(?:insert|update|delete|replace\s+into)\b))", re.IGNORECASE | re.DOTALL
 )

@@ -27,7 +27,7 @@ _NAME_IN_TEXT = re.compile(rf"""{_NAME}(?:=>|[:=]|%3D|(?<=["']),)\s{{0,3}}""", r
 _NAME_IN_CODE = re.compile(rf"{_NAME}[:=]\s{{0,3}}")
 _TYPE = r"(?:[\w.\[\]]{1,50}(?: \| None)?\s?=\s?)?"
 # A literal ends with the same quote after as many backslashes as it began with: there may be JSON in JSON.
-_LITERAL = r"""(\\*+(?:\"{3}|'{3}|["']))(?:(?!(?<!\\)\1).)*+(?:\1)?"""
+_LITERAL = r"""(\\*+(?:\"{3}|'{3}|["']))(?>(?!(?<!\\)\1).)*+(?:\1)?"""
 _VALUE_IN_TEXT = re.compile(rf"{_TYPE}[\w.]{{0,30}}\(?{_LITERAL}|[\[({{][^\])}}]*+|[^\s,;&)}}\]]++", re.DOTALL)
 _VALUE_IN_CODE = re.compile(rf"{_TYPE}[bfru]{{0,2}}{_LITERAL}", re.DOTALL | re.IGNORECASE)
 
@@ -45,7 +45,7 @@ _TOKEN_IN_PATH = re.compile(
 
 _QUOTED = re.compile(r"""b?(["'])(.*)\1""", re.DOTALL)
 _COMMON_VALUE = re.compile(
-    r"(?:pass|word|secret|token|key|cookie|csrf|xsrf|middleware|session|id|api|access|refresh|auth|bearer|basic|http|"
+    r"(?>pass|word|secret|token|key|cookie|csrf|xsrf|middleware|session|id|api|access|refresh|auth|bearer|basic|http|"
     r"none|null|true|false|filtered|removed|[\W_])++",
     re.IGNORECASE,
 )

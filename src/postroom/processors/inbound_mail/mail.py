@@ -18,7 +18,7 @@ MAX_ATTACHMENTS = 50
 MAX_FULL_TEXT_LENGTH = 100_000  # characters
 
 _ADDRESS = r"([A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]+@[A-Za-z0-9.-]+)"
-_SENDER = re.compile(rf"""(?:"(?:[^"\\]|\\.)*"|[^][()<>"\\@,:;])*+<{_ADDRESS}>|{_ADDRESS}|{_ADDRESS}\s*<(?ai:\3)>""")
+_SENDER = re.compile(rf"""(?>"(?:[^"\\]|\\.)*"|[^][()<>"\\@,:;])*+<{_ADDRESS}>|{_ADDRESS}|{_ADDRESS}\s*<(?ai:\3)>""")
 """Matches ``Ada <ada@example.com>``, ``ada@example.com``, or ``ada@example.com <ada@example.com>``."""
 
 _DIGITAL_SIGNATURE_TYPES = (
