@@ -166,7 +166,9 @@ def test_whatever_happens_to_an_event(shop: Shop) -> None:
     assert shop.entries() == dict.fromkeys([1, 2, 3, 4, 5, 6, 7, *range(21, 30), *range(31, 36)], 1)
     assert shop.entries_abroad() == {11: 1, 12: 1}
     runs = shop.runs()
-    assert [runs["ok 1"], runs["ok 2"], runs["ok 3"], runs["ok 11"], runs["late 7"]] == [1, 1, 1, 1, 2]
+    assert [runs["ok 1"], runs["ok 2"], runs["ok 3"], runs["ok 11"]] == [1, 1, 1, 1]
+    # The duplicate waits for the first run's rollback. It may begin to run just before its own time is up too.
+    assert runs["late 7"] in (2, 3)
     assert [shop.broker.figures(queue).dead for queue in ("deposits", "statements")] == [1, 1]
     assert "is rolled back already" in shop.log()
     # A traceback has the worker's lines, and none of those around it.
