@@ -7,7 +7,6 @@ begin with them.
 from postroom.base.wire.message import created, id_for_job, job_in_id, may_be_id
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
-from postroom.extensions.locate import locate
 
 
 def abbreviates(text: str, event_id: str) -> bool:
@@ -31,6 +30,8 @@ def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -
 
 
 def _is_known(broker: Broker, queue: str, event_id: str) -> bool:
+    from postroom.extensions.locate import locate  # It would slow down the start of `postroom queues`.
+
     facts = locate(broker, queue, event_id)
     if facts.is_guess:
         return False
