@@ -15,6 +15,7 @@ from typing import Any
 import pika
 import pytest
 
+from postroom.base.wire.headers import TIMEOUT
 from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
 from testbed.database import Database, sqlite_database
@@ -39,10 +40,11 @@ class Shop(Site):
     def migrate(self, alias: str = "default") -> None:
         self.manage("migrate", "-v0", "--database", alias)
 
-    def publish(self, queue: str, *events: tuple[str, int, str]) -> None:
+    def publish(self, queue: str, *events: tuple[str, int, str], timeout: float | None = None) -> None:
         """Publishes these ids, with what they do, whether known or not."""
+        headers = {TIMEOUT: timeout} if timeout else {}
         messages = [
-            Message(event, json.dumps({"number": number, "do": do}).encode(), {}, time.time())
+            Message(event, json.dumps({"number": number, "do": do}).encode(), dict(headers), time.time())
             for event, number, do in events
         ]
         self.broker.publish(queue, messages, 0, PATIENCE)
@@ -153,11 +155,14 @@ def test_whatever_happens_to_an_event(shop: Shop) -> None:
     shop.recorded_long_ago("a", "b")
     twice = [("A-1", 1, "ok"), ("a-1", 2, "ok"), ("á-1", 3, "ok"), ("A-2", 4, "retry"), ("A-3", 5, "fail")]
     shop.publish("deposits", *twice, ("A-4", 6, "bury"), ("A-6", 8, "swallow"), *twice)
-    shop.publish("hurried", *[("A-1", 7, "late")] * 2)
+    shop.publish("hurried", ("A-1", 7, "late"))
     shop.publish("abroad", *[("A-1", 11, "ok")] * 3, ("A-2", 12, "fail"))
     batch = [(f"B-{number}", number, "never" if number == 30 else "ok") for number in range(21, 35)]
     shop.publish("statements", *batch, *batch[:3], ("A-1", 35, "ok"))
     shop.consumer("deposits", "hurried", "statements", "abroad")
+    # The duplicate waits until the first run's time limit has rolled it back, so it needs a longer limit itself.
+    eventually(lambda: shop.runs()["late 7"], shop.log)
+    shop.publish("hurried", ("A-1", 7, "late"), timeout=PATIENCE)
     shop.done("deposits", "hurried", "statements", "abroad")
     shop.manage("postroom", "dead", "requeue", "deposits", "A-4")
     shop.done("deposits")
@@ -166,9 +171,7 @@ def test_whatever_happens_to_an_event(shop: Shop) -> None:
     assert shop.entries() == dict.fromkeys([1, 2, 3, 4, 5, 6, 7, *range(21, 30), *range(31, 36)], 1)
     assert shop.entries_abroad() == {11: 1, 12: 1}
     runs = shop.runs()
-    assert [runs["ok 1"], runs["ok 2"], runs["ok 3"], runs["ok 11"]] == [1, 1, 1, 1]
-    # The duplicate waits for the first run's rollback. It may begin to run just before its own time is up too.
-    assert runs["late 7"] in (2, 3)
+    assert [runs["ok 1"], runs["ok 2"], runs["ok 3"], runs["ok 11"], runs["late 7"]] == [1, 1, 1, 1, 2]
     assert [shop.broker.figures(queue).dead for queue in ("deposits", "statements")] == [1, 1]
     assert "is rolled back already" in shop.log()
     # A traceback has the worker's lines, and none of those around it.
