@@ -35,13 +35,13 @@ class FileScheduling(LoadScopeScheduling):
     """Gives a process whole files, or larger groups of tests if these share something that is slow to start."""
 
     def _split_scope(self, nodeid: str) -> str:
-        for folder in PROJECT_FOLDERS:
-            if nodeid.startswith(folder):  # one child process serves a Django project and a database
-                database = re.search(r"\[(postgres|mariadb)", nodeid)
-                return folder + (database[1] if database else "")
+        scope = _file_or_project(nodeid)
+        if scope in PROJECT_FOLDERS:  # one child process serves a Django project and a database
+            database = re.search(r"\[(postgres|mariadb)", nodeid)
+            return scope + (database[1] if database else "")
         if "rabbitmq" in nodeid and self._has_few_rabbitmq_tests():
             return "rabbitmq"  # so that only one node is started
-        return nodeid.partition("::")[0]
+        return scope
 
     def _has_few_rabbitmq_tests(self) -> bool:
         return self.config.getoption("tier") in ("short", "medium") and not self.config.getoption("area")
@@ -63,12 +63,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         tier = config.stash[TIERS][item.nodeid]
         is_long = tier is Tier.slow and item.nodeid.startswith(WITH_LONG_TESTS)
-        seconds[_file_or_project(item)] += USUAL_SECONDS[tier] * (6 if is_long else 1)
-    items.sort(key=lambda item: -seconds[_file_or_project(item)])
+        seconds[_file_or_project(item.nodeid)] += USUAL_SECONDS[tier] * (6 if is_long else 1)
+    items.sort(key=lambda item: -seconds[_file_or_project(item.nodeid)])
 
 
-def _file_or_project(item: pytest.Item) -> str:
-    file = item.nodeid.partition("::")[0]
+def _file_or_project(nodeid: str) -> str:
+    file = nodeid.partition("::")[0]
     return next(filter(file.startswith, PROJECT_FOLDERS), file)
 
 
