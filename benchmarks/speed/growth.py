@@ -69,6 +69,10 @@ BATCHES = 5
 BATCH_SIZE = 50
 BATCH_SECONDS = 0.15
 """A batch begins no further call after this time."""
+ENQUEUE_BATCH_SIZE = 30
+ENQUEUE_INTERVAL = 0.6
+"""Enqueues stay below a flood (see ``postroom.brokers.postgresql.flood``). After one, 20 workers would poll for five
+seconds, and their statements would count for this operation and the next ones."""
 OPERATION_SECONDS = 3.0
 """An installation begins no further batch of an operation after this time."""
 TIME_LIMIT = 30.0
@@ -170,7 +174,7 @@ class Survey:
         with ThreadPoolExecutor(AT_ONCE) as pool:
             list(pool.map(lambda site: site.application.ask("pause"), self._installations))
         time.sleep(1.5)  # the workers notice the pause, and write the history of their jobs
-        self._measure("enqueue", batches, BATCH_SIZE)
+        self._measure("enqueue", batches, ENQUEUE_BATCH_SIZE, interval=ENQUEUE_INTERVAL)
         self._note_footprints("after enqueue")
         for operation in LOOKUPS:
             self._measure(operation, batches, BATCH_SIZE)
