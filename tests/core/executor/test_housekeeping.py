@@ -3,11 +3,17 @@
 import os
 import signal
 import sqlite3
+import sys
+import threading
+import time
+import traceback
 from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
+from postroom import configure
+from postroom.core.executor.housekeeping import Housekeeping
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay.drain import Attempts, drain
 from postroom.core.relay.leftovers import forward_leftovers, leave
@@ -16,6 +22,7 @@ from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import ResultState
 from postroom.extensions.retention import Retention
 from testbed.waiting import PATIENCE
+from tests.brokers.conformance.fork import in_fork
 from tests.core.consumer.conftest import stage
 
 __all__ = ["stage"]
@@ -70,6 +77,51 @@ def test_idle_housekeeping_does_not_fail_a_transaction_that_has_read(tmp_path, m
         application.execute("COMMIT")
         assert {statement.split()[0] for statement in statements} == {"SELECT", "PRAGMA"}
         assert (running, database.relays()) == (1, 0)
+
+
+def fork_and_interrupt(housekeeping, step):
+    """Forks, and raises at this step of housekeeping's hooks, as a job's time limit may. Returns whether it has."""
+    steps = 0
+
+    def interrupt(frame, event, _argument):
+        nonlocal steps
+        is_in_hook = any(caller.f_locals.get("self") is housekeeping for caller, _ in traceback.walk_stack(frame))
+        if is_in_hook and event in ("call", "c_return"):  # where signal handlers run
+            steps += 1
+            if steps == step:
+                raise TimeoutError
+
+    sys.setprofile(interrupt)
+    child = os.fork()
+    if child == 0:
+        os._exit(0)
+    sys.setprofile(None)
+    os.waitpid(child, 0)
+    return steps >= step
+
+
+def cleans_up(housekeeping):
+    """Asks for a cleanup again and again, as a consumer does. Returns whether one has ended."""
+    done = threading.Event()
+    deadline = time.monotonic() + PATIENCE / 4
+    while not done.wait(0.01) and time.monotonic() < deadline:
+        housekeeping.clean_up(done.set)
+    return done.is_set()
+
+
+def test_a_time_limit_during_a_fork_stops_neither_later_forks_nor_the_cleanup(tmp_path):
+    def interrupt_each_step():
+        configure(broker=f"sqlite:///{tmp_path}/queues.db")
+        sys.unraisablehook = lambda _: None  # Python reports there what a fork's hooks raise.
+        housekeeping = Housekeeping()
+        step = 1
+        while fork_and_interrupt(housekeeping, step):
+            assert cleans_up(housekeeping), f"no cleanup after an interruption at step {step}"
+            step += 1
+        assert step > 1
+
+    with in_fork(interrupt_each_step):
+        pass
 
 
 def commit_and_die(stage, number):

@@ -42,14 +42,15 @@ class Housekeeping:
 
     def __init__(self) -> None:
         self._threads: dict[str, threading.Thread] = {}
-        self._paused = threading.Event()
+        self._forking_threads: set[int] = set()
         self._has_stopped = False
         self._relay = ""
         self._failing: set[str] = set()
         self._attempts: Attempts | None = None
         # No thread may be using SQLite when a job forks: see ``BackgroundRelay.pause``.
-        process_hooks.stopping_before_fork.append(self._pause)
-        register_at_fork(after_in_parent=self._resume, after_in_child=self._threads.clear)
+        # A job's time limit may raise inside these hooks. So they share no lock, and the pause ends in one step.
+        process_hooks.stopping_before_fork.append(self._pause_for_fork)
+        register_at_fork(after_in_parent=self._forking_threads.clear, after_in_child=self._threads.clear)
 
     def forward(self, relay: str) -> None:
         """Forwards the leftovers of each outbox, as the relay ``relay``. A database that hangs delays no other."""
@@ -65,27 +66,29 @@ class Housekeeping:
         """Waits for the current batches, because an exit in the middle of one would forward its events twice. If the
         consumer shuts down too, it no longer counts as a relay."""
         self._has_stopped = True
-        self._pause()
+        self._wait_for_batches()
         if is_shutdown and self._relay:
             with suppress(Exception):  # the heartbeat soon counts as dead anyway
                 in_background(self._leave).result(PAUSE_TIMEOUT)
 
-    def _pause(self) -> None:
-        self._paused.set()
+    def _is_paused(self) -> bool:
+        return self._has_stopped or bool(self._forking_threads)
+
+    def _pause_for_fork(self) -> None:
+        self._forking_threads.add(threading.get_ident())
+        self._wait_for_batches()
+
+    def _wait_for_batches(self) -> None:
         deadline = time.monotonic() + PAUSE_TIMEOUT
         while time.monotonic() < deadline and (running := self._running()):
             running[0].join(deadline - time.monotonic())
-
-    def _resume(self) -> None:
-        if not self._has_stopped:
-            self._paused.clear()
 
     def _running(self) -> list[threading.Thread]:
         threads = list(self._threads.values())
         return [thread for thread in threads if thread.is_alive() and thread is not threading.current_thread()]
 
     def _start(self, name: str, work: Callable[[], None]) -> None:
-        if self._paused.is_set() or (name in self._threads and self._threads[name].is_alive()):
+        if self._is_paused() or (name in self._threads and self._threads[name].is_alive()):
             return
         thread = threading.Thread(target=self._try, args=(name, work), name=f"postroom-{name}", daemon=True)
         self._threads[name] = thread
@@ -128,7 +131,7 @@ class Housekeeping:
     def _run_without_rests(self, chore: Chore) -> None:
         with closing(chore()) as batches:
             for _ in batches:
-                if self._paused.is_set():
+                if self._is_paused():
                     return
 
     def _clean_up(self, done: Callable[[], None]) -> None:
@@ -150,7 +153,15 @@ class Housekeeping:
         with closing(chore()) as batches:
             began = time.monotonic()
             for _ in batches:
-                rest = min(max(MIN_REST, time.monotonic() - began), MAX_REST)
-                if self._paused.wait(rest):
-                    raise _Paused
+                self._rest(min(max(MIN_REST, time.monotonic() - began), MAX_REST))
                 began = time.monotonic()
+
+    def _rest(self, seconds: float) -> None:
+        """Sleeps in short steps, and raises _Paused as soon as it notices a pause."""
+        end = time.monotonic() + seconds
+        while not self._is_paused():
+            remaining = end - time.monotonic()
+            if remaining <= 0:
+                return
+            time.sleep(min(remaining, MIN_REST))
+        raise _Paused
