@@ -80,7 +80,7 @@ def queue_of(name, active=None):
         ),
         active,
     )
-    queue.prefetch = 1
+    queue.subscription.is_open = True
     return queue
 
 

@@ -217,8 +217,9 @@ class Consumer:
         opening.result()
         self._keep_history(self._served)
         self._pools.start(self._first, self._declared, self._served)
-        for queue in self._deliveries.queues.values():
-            queue.after_outage = time.monotonic() - began > SLOW_CONNECT
+        if time.monotonic() - began > SLOW_CONNECT:
+            for queue in self._deliveries.queues.values():
+                queue.recovery.note_outage()
         if reloads:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
         if self._declared.broker_warning:

@@ -63,7 +63,6 @@ class Cycle:
         for delivery in deliveries:
             if queue is None or queue.name != delivery.queue:
                 queue = self._queues[delivery.queue]
-                queue.paused = False
                 self._active.add(queue)
                 self.arrivals.add(queue.name)
             event = self._in_flight.arrived(delivery)
@@ -74,7 +73,7 @@ class Cycle:
                 self._settlement.replaced(event, delivery.replaced_by)
             elif is_new and queue.recovery.is_in_doubt(event):
                 in_doubt.setdefault(queue, []).append(event)
-            elif is_new and queue.prefetch is None:
+            elif is_new and not queue.is_subscribed:
                 # The queue is unsubscribed. An event is not returned merely because its executor is being replaced,
                 # since the broker would redeliver it in a loop.
                 self._settlement.give_back([event])
@@ -113,8 +112,6 @@ class Cycle:
                 return
         if queue.recovery.divert(event):
             return
-        if queue.after_outage and delivery.returns == 0:
-            queue.after_outage = False
         if self._holds.postpones(queue, event):
             return
         if declared.schedule is not None and self._missed_ticks.drop_if_replaced(event, queue):

@@ -108,46 +108,52 @@ class Deliveries:
 
     def subscribe(self, queue: QueueState, executors: int) -> None:
         """Subscribes to the queue, which so many ``executors`` can serve."""
-        queue.executors = executors
+        queue.subscription.executors = executors
         self.active.add(queue)
         self.yielded.pop(queue, None)
         self.adapt(queue)
 
     def unsubscribe(self, queue: QueueState) -> None:
         """Unsubscribes from the queue, and returns its waiting events to the broker."""
-        if queue.executors:
-            queue.unserved_since = time.monotonic()
-        queue.executors = 0
+        if queue.subscription.executors:
+            queue.subscription.unserved_since = time.monotonic()
+        queue.subscription.executors = 0
         self.yielded.pop(queue, None)
         self._stop_taking(queue)
 
     def _stop_taking(self, queue: QueueState) -> None:
         self.active.add(queue)
-        queue.paused = False  # the session reports neither a pause nor its end until the next subscription
+        queue.subscription.paused = (
+            False  # the session reports neither a pause nor its end until the next subscription
+        )
         self.holds.forget(queue)
-        if queue.prefetch is not None:
-            queue.prefetch = None
+        if queue.is_subscribed:
+            queue.subscription.is_open = False
+            queue.subscription.prefetch = 0
             self.session.unsubscribe(queue.name)
         self.settlement.give_back(queue.withdraw())
 
     def adapt(self, queue: QueueState) -> None:
         """Updates the queue's prefetch at the broker, and then offers surplus events to other consumers. Does nothing
         if the queue has no executors, or if the change is too small to be worth a request."""
-        if not queue.executors or queue in self.yielded or self.holds.keeps_queue(queue):
+        if not queue.subscription.executors or queue in self.yielded or self.holds.keeps_queue(queue):
             return
-        wanted, had = queue.wanted(), queue.prefetch
+        wanted, had = queue.wanted(), queue.subscription.prefetch
         gate = queue.gate
         demand = gate.wanted_demand()
-        needed = queue.slots + len(queue.recovery.undecided) + queue.with_old_code  # or a slot would stay idle
-        exact = gate.needs_exact_prefetch or (had or 0) < min(wanted, needed)
-        is_worth_it = had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had)
+        needed = (
+            queue.capacity.slots + len(queue.recovery.undecided) + queue.capacity.with_old_code
+        )  # or a slot would stay idle
+        exact = gate.needs_exact_prefetch or had < min(wanted, needed)
+        is_worth_it = not queue.is_subscribed or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had)
         if not is_worth_it and (demand is None or not gate.must_announce(demand)):
             return
-        queue.prefetch = wanted
+        queue.subscription.is_open = True
+        queue.subscription.prefetch = wanted
         gate.demand = demand
         self.session.subscribe(queue.name, wanted, demand, beyond=queue.urgent_beyond)
         # Each redelivery counts against an event, so none is returned while there are suspects.
-        if queue.waiting and gate.may_have_surplus(wanted, had or 0) and not queue.suspects.are_recent:
+        if queue.waiting and gate.may_have_surplus(wanted, had) and not queue.suspects.are_recent:
             self.share(queue)
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
@@ -179,7 +185,7 @@ class Deliveries:
             return
         if not shared:
             self.take_again(queue)
-        elif queue.executors and is_full():
+        elif queue.subscription.executors and is_full():
             self.yielded[queue] = None
             self._stop_taking(queue)
 
@@ -191,11 +197,13 @@ class Deliveries:
 
     def _room(self, queue: QueueState) -> int:
         """Returns how many events may wait in this process: the prefetch minus the events in executors."""
-        return max(0, (queue.prefetch or 0) - (self._executors.load(queue.name) if self._executors else 0))
+        return max(0, queue.subscription.prefetch - (self._executors.load(queue.name) if self._executors else 0))
 
     # Events
 
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
+        for name in {delivery.queue for delivery in deliveries}:
+            self.queues[name].subscription.paused = False
         self.cycle.receive(deliveries)
 
     # The connection
@@ -231,15 +239,15 @@ class Deliveries:
         self.in_flight.rewind()
 
     def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
-        its = self.queues[queue]
-        its.outlasts = its.outlasts or outlasted
-        self._clear(its)
+        if outlasted:
+            self.queues[queue].recovery.note_broker_timeout()
+        self._clear(self.queues[queue])
         self.in_flight.take_back(queue)
         self._recoveries.report_lost_deliveries()
 
     def _clear(self, queue: QueueState) -> None:
-        """Forgets the queue's waiting events, because the broker will redeliver them, and sets ``after_outage``."""
-        queue.after_outage = True
+        """Forgets the queue's waiting events, because the broker will redeliver them."""
+        queue.recovery.note_outage()
         queue.clear()
 
     def on_reconnect(self) -> None:
@@ -250,11 +258,11 @@ class Deliveries:
     def on_pause(self, queue: str) -> None:
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
         self.holds.forget(self.queues[queue])
-        self.queues[queue].paused = True
+        self.queues[queue].subscription.paused = True
         self.settlement.give_back(self.queues[queue].withdraw())
 
     def on_hold(self, queue: str, seconds: float) -> None:
-        self.queues[queue].paused = True
+        self.queues[queue].subscription.paused = True
         self.holds.reported(self.queues[queue], seconds)
 
     def on_resume(self, queue: str) -> None:
@@ -262,7 +270,7 @@ class Deliveries:
             log.info("%s is no longer held", queue)
         else:
             log.warning("%s is resumed", queue)
-        self.queues[queue].paused = False
+        self.queues[queue].subscription.paused = False
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
         self.settlement.give_back(self.queues[queue].withdraw(lambda event: which(event.delivery)))

@@ -342,7 +342,7 @@ class ExecutorPool:
         self._end_replaced()
         self.starts.succeeded()
         self._executors.housekeeping.start()
-        was_subscribed = accepted_events and all(queue.executors for queue in self.served)
+        was_subscribed = accepted_events and all(queue.subscription.executors for queue in self.served)
         if self.serving and not was_subscribed:
             self._subscribe()
 

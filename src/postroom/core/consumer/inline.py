@@ -112,7 +112,7 @@ class InlineConsumer:
     def serve(self, serving: list[QueueDeclaration]) -> None:
         """Subscribes to these queues. Call this on the loop."""
         self.deliveries.serve(serving)
-        new = [queue for queue in self.deliveries.queues.values() if queue.prefetch is None]
+        new = [queue for queue in self.deliveries.queues.values() if not queue.is_subscribed]
         DeclaredSize(1, is_worker=True).serve(new, [])
         for queue in new:
             queue.attach(self._changed.set)

@@ -39,7 +39,12 @@ class MissedTicks:
         for event in [each for each in queue.waiting if self._is_replaced(each, queue)]:
             queue.remove(event)
             self._settlement.missed(event)
-        return queue.paused or queue.prefetch is None or bool(queue.waiting) or self._load(name) >= queue.slots
+        return (
+            queue.subscription.paused
+            or not queue.is_subscribed
+            or bool(queue.waiting)
+            or self._load(name) >= queue.capacity.slots
+        )
 
     def _is_replaced(self, event: InFlightEvent, queue: QueueState) -> bool:
         """Returns whether the event is an unstarted tick that a later time of its schedule has replaced. A

@@ -226,7 +226,7 @@ class Placement:
         """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
         already failed with the old code may fail again, unless all queues did."""
         queues = self._deliveries.queues.values()
-        could_not = {queue.name for queue in queues if not queue.executors}
+        could_not = {queue.name for queue in queues if not queue.subscription.executors}
         if len(could_not) == len(queues):
             could_not = set()
         for pool in fresh:  # grows when a queue gets a pool of its own

@@ -4,14 +4,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
+
 from postroom.base.policy import prefetch
 from postroom.base.policy.failures import Failures, Origin
-from postroom.base.policy.report import Bottleneck
 from postroom.base.wire import headers as h
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 
 from .active_queues import ActiveQueues
+from .capacity import Capacity
 from .executor_process import ExecutorProcess
 from .gates.gate import Gate
 from .in_flight import InFlightEvent
@@ -24,14 +26,20 @@ MAX_PREFETCH_WITH_SUSPECTS: Final = 20
 LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long
 
 
+class Subscription(Struct, kw_only=True):
+    """What the consumer takes from the broker for one queue. Only ``Deliveries`` changes it."""
+
+    is_open: bool = False
+    prefetch: int = 0
+    paused: bool = False  # The broker has reported a pause or a hold.
+    executors: int = 0  # how many executors can serve the queue; 0 while none can start
+    unserved_since: float  # the monotonic time at which it last had executors
+
+
 class QueueState:
     """The local state of one queue. It outlives executors: a reload replaces only ``declaration``. The consumer
     ``origin`` has served it from the monotonic time ``since``. It gets its gate from ``gate_for``, and its recovery
-    from ``recovery_for``.
-
-    A redelivered event may have killed its previous consumer. Two flags rule that out: ``after_outage`` is set from a
-    broker outage until the first new event, and ``outlasts`` if events run longer than the broker allows.
-    """
+    from ``recovery_for``."""
 
     def __init__(
         self,
@@ -48,22 +56,13 @@ class QueueState:
         self.waiting = WaitingEvents(partial(active.add_with_waiting, self))
         self.suspects = Suspects()
         self.timing = Timing(since)
-        self.executors = 0  # 0 while none can start
-        self.unserved_since = self.timing.tally.began  # when it last had executors
+        self.subscription = Subscription(unserved_since=since)
+        self.capacity = Capacity()
         self.active_since = since  # when it was last added to ``active``
-        self.slots = 1  # how many of its events, or batches, can run at a time
-        self.has_reserve = False  # an urgent event may start even if all these slots are in use
-        self.needs_own_process = False  # an event has shown that it is not thread-safe
-        self.with_old_code = 0  # its events in executors that a reload has replaced, if they are to take no slot
         self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.feed: Callable[[], None] = lambda: None
         self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
         self.cannot_start = ""  # why no executor can start, as last logged
-        self.prefetch: int | None = None  # None while unsubscribed
-        self.bottleneck = Bottleneck.DECLARED
-        self.paused = False
-        self.after_outage = False
-        self.outlasts = False
         self.failures = Failures(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self.gate = gate_for(self)
@@ -78,6 +77,10 @@ class QueueState:
         self.suspects.forget(suspect)
         self.add(suspect)
         self.feed()
+
+    @property
+    def is_subscribed(self) -> bool:
+        return self.subscription.is_open
 
     @property
     def is_batch(self) -> bool:
@@ -164,8 +167,8 @@ class QueueState:
     def urgent_beyond(self) -> int:
         """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally, and
         otherwise one if the pool has a reserve for it."""
-        slots = self.slots * (self.declaration.batch_size if self.is_batch else 1)
-        return slots if (self.prefetch or 0) > slots else int(self.has_reserve)
+        slots = self.capacity.slots * (self.declaration.batch_size if self.is_batch else 1)
+        return slots if self.subscription.prefetch > slots else int(self.capacity.has_reserve)
 
     def wanted(self) -> int:
         """Returns the prefetch to request from the broker."""
@@ -173,5 +176,5 @@ class QueueState:
             wanted = self.gate.prefetch(len(self.recovery.undecided))
         else:
             wanted = self.declaration.prefetch + self.gate.room_for_retries()
-        wanted += self.with_old_code
+        wanted += self.capacity.with_old_code
         return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.suspects.are_recent else wanted

@@ -71,7 +71,7 @@ class Rebalancer:
     def _share_if_stalled(self, queue: QueueState, running: RunTimes) -> None:
         """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
         all_run_times = [seconds for run_times in running.values() for seconds in run_times]
-        stalled_for = min(all_run_times) if len(all_run_times) >= queue.slots else 0.0
+        stalled_for = min(all_run_times) if len(all_run_times) >= queue.capacity.slots else 0.0
         if stalled_for < prefetch.HELD_SECONDS:
             queue.timing.stall = prefetch.HELD_SECONDS
         elif stalled_for > queue.timing.stall:

@@ -27,6 +27,12 @@ class Recovery(ABC):
 
     # Arrivals
 
+    def note_outage(self) -> None:
+        """Notes that the broker was unavailable, which explains the redeliveries until the first new event."""
+
+    def note_broker_timeout(self) -> None:
+        """Notes that the queue's events run longer than the broker allows, which explains all their redeliveries."""
+
     def is_in_doubt(self, event: InFlightEvent) -> bool:
         """Returns whether a new event must go to ``examine`` before anything else happens to it."""
         return False

@@ -154,7 +154,7 @@ class Settlement:
             queue = self._queues[queue_name]
             if alone and len(queue_events) == 1:  # Half of a batch is not worth a run for each of its events.
                 queue.suspects.remember(queue_events[0])
-            if queue.prefetch is None:
+            if not queue.is_subscribed:
                 self.give_back(queue_events)
                 continue
             for event in queue_events:

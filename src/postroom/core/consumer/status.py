@@ -149,18 +149,20 @@ class Status:
         if self._holds.seconds_left(queue):  # Its events are not due, like delayed ones.
             return True
         # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
-        wanted = queue.prefetch
-        if wanted is not None and (backlog := self._key_backlog(queue.name)) is not None:
+        if not queue.is_subscribed:
+            return False
+        wanted = queue.subscription.prefetch
+        if (backlog := self._key_backlog(queue.name)) is not None:
             is_nothing_due = backlog.waiting <= backlog.delayed + backlog.blocked
-            return is_nothing_due and self._in_hand(queue) <= max(wanted // 2, queue.slots - 1)
-        if wanted is None or self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
+            return is_nothing_due and self._in_hand(queue) <= max(wanted // 2, queue.capacity.slots - 1)
+        if self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
             return False
         return not queue.gate.has_postponed() and not self._is_stalled(queue)
 
     def _is_stalled(self, queue: QueueState) -> bool:
         """Returns whether prefetched events wait and none has ended since the last check, as in an occupied pool.
         Events that may be waiting for their batch or at the gate do not count."""
-        if queue.is_batch or queue.gate.delays_starts or self._in_hand(queue) <= queue.slots:
+        if queue.is_batch or queue.gate.delays_starts or self._in_hand(queue) <= queue.capacity.slots:
             return False
         return time.monotonic() - (queue.timing.tally.latest or queue.timing.tally.began) > CHECK_INTERVAL
 
@@ -173,7 +175,7 @@ class Status:
     ) -> ConsumerReport:
         pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
         emptied = self._checked_at if queue.name in self._resting else queue.emptied
-        tally, slots = queue.timing.tally, queue.slots
+        tally, slots = queue.timing.tally, queue.capacity.slots
         running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
         backlog = self._key_backlog(queue.name)
@@ -194,7 +196,7 @@ class Status:
             problem=self._problem(queue, now),
             running=running,
             stopping=self.stopping,
-            executors=queue.executors,
+            executors=queue.subscription.executors,
             limited=limited,
             failures=queue.failures.report(now, self.release),
             project=self._project,
@@ -217,8 +219,8 @@ class Status:
     def _bottleneck(self, queue: QueueState, running: int) -> str:
         """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
         if queue.gate.delays_starts or queue.is_batch:
-            return queue.bottleneck if running >= queue.slots else ""
-        return queue.bottleneck if self._in_hand(queue) >= queue.slots else ""
+            return queue.capacity.bottleneck if running >= queue.capacity.slots else ""
+        return queue.capacity.bottleneck if self._in_hand(queue) >= queue.capacity.slots else ""
 
     def _occupants(
         self, queue: QueueState, pool: list[ExecutorReport], running: Mapping[str, list[Running]]
@@ -264,12 +266,12 @@ class Status:
             return ""
         if self._watchdog.is_starved(queue.name):
             return "jobs wait for it, and none has come to it for a minute"
-        if queue.executors:
+        if queue.subscription.executors:
             return ""
         *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
         if last:
             return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
-        seconds = now - queue.unserved_since
+        seconds = now - queue.subscription.unserved_since
         return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
 
     def _in_hand(self, queue: QueueState) -> int:

@@ -115,7 +115,7 @@ class UntilEmpty:
         asking = "the outbox"
         try:
             async with asyncio.timeout(PATIENCE):
-                can_run = any(queue.executors for queue in self._deliveries.queues.values())
+                can_run = any(queue.subscription.executors for queue in self._deliveries.queues.values())
                 if can_run and (problem := await self._drain_outboxes(names)):
                     return Unfinished(f"the outbox cannot be emptied: {problem}")
                 asking = self._broker.url
@@ -134,7 +134,9 @@ class UntilEmpty:
             return Unfinished(f"jobs of {in_short(sorted(running))} are running", work=True)
         if not deliveries.connected:
             return Unfinished(f"{self._broker.url} is unreachable")
-        if starting := [queue.name for queue in queues if not queue.executors and not queue.cannot_start]:
+        if starting := [
+            queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
+        ]:
             return Unfinished(f"the handlers of {in_short(starting)} are starting", work=True)
         if waiting := [
             queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
@@ -145,7 +147,7 @@ class UntilEmpty:
         if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
             return Unfinished(f"jobs of {in_short(undecided)} may still run in another worker", work=True)
         if time.monotonic() < deliveries.settlement.postponed_until + RETURN_MARGIN:
-            can_start = not any(queue.cannot_start and queue.executors for queue in queues)
+            can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
             return Unfinished("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
         if deliveries.session.has_undelivered:
             return Unfinished("jobs are being moved within the broker")
@@ -158,8 +160,10 @@ class UntilEmpty:
         ``Finished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
         BrokerError."""
         queues = self._deliveries.queues
-        problems = [f"the handler of {name} cannot start" for name in names if not queues[name].executors]
-        names = [name for name in names if queues[name].executors]
+        problems = [
+            f"the handler of {name} cannot start" for name in names if not queues[name].subscription.executors
+        ]
+        names = [name for name in names if queues[name].subscription.executors]
         # A daemon thread, so that a broker which hangs cannot keep the process alive.
         answers = await asyncio.wrap_future(in_background(partial(self._broker.all_figures, names)))
         ready = {}
@@ -192,6 +196,6 @@ class UntilEmpty:
         earlier event of their key: this is the only consumer, it has room, and the broker has nothing to give it."""
         if figures.consumers > 1 or not self._broker.counts_exactly:
             return False
-        if not queue.gate.awaits_retries_below(queue.prefetch or 0):
+        if not queue.gate.awaits_retries_below(queue.subscription.prefetch):
             return False
         return not await self._deliveries.session.owed(queue.name)

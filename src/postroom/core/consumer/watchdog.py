@@ -113,7 +113,7 @@ class Watchdog:
             )
 
     async def _owed(self, queue: QueueState) -> int:
-        if queue.prefetch is None:
+        if not queue.is_subscribed:
             return 0
         request = asyncio.create_task(self._session.owed(queue.name))
         try:

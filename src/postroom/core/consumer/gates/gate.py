@@ -8,6 +8,7 @@ from postroom.base.policy import prefetch
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
 from postroom.base.policy.verdict import Reschedule
 from postroom.brokers.session import KeyDemand
+from postroom.core.consumer.capacity import Capacity
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.suspects import Suspects
 from postroom.core.consumer.timing import Timing
@@ -28,7 +29,7 @@ class GatedQueue(Protocol):
     waiting: WaitingEvents
     suspects: Suspects
     timing: Timing
-    slots: int
+    capacity: Capacity
 
     def add(self, event: InFlightEvent) -> None: ...
 
@@ -158,8 +159,8 @@ class Gate:
         """Returns the prefetch for a queue that declares none. Its recovery holds ``undecided`` events."""
         queue = self._queue
         if queue.declaration.kind.is_batch:
-            return min(MAX_BATCH_PREFETCH, queue.declaration.batch_size * (queue.slots + 1))
-        return prefetch.held(queue.timing.mean, queue.slots) + undecided
+            return min(MAX_BATCH_PREFETCH, queue.declaration.batch_size * (queue.capacity.slots + 1))
+        return prefetch.held(queue.timing.mean, queue.capacity.slots) + undecided
 
     def room_for_retries(self) -> int:
         """Returns how many events to fetch in addition, because as many await a retry in this consumer."""

@@ -175,14 +175,14 @@ class KeyedGate(Gate):
         if rules is None:
             return None
         if queue.suspects.are_recent:
-            return KeyDemand(rules, queue.slots)
+            return KeyDemand(rules, queue.capacity.slots)
         if queue.declaration.prefetch is not None:
-            return KeyDemand(rules, queue.slots, queue.declaration.prefetch, is_strict=True)
+            return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.followers(queue.timing.mean)
         announced = 0 if self.demand is None else self.demand.followers
         if announced // 2 < followers < 2 * announced:  # A small change is not worth a request to the broker.
             followers = announced
-        return KeyDemand(rules, queue.slots, followers)
+        return KeyDemand(rules, queue.capacity.slots, followers)
 
     # Reports
 
@@ -230,9 +230,9 @@ class BrokerLines(KeyedGate):
         queue = self._queue
         # Events that wait here are ahead of other tenants and priorities, and would use up a rate before they start.
         if self.has_rate:
-            return queue.slots + undecided
-        ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.slots))
-        return queue.slots + ahead + undecided
+            return queue.capacity.slots + undecided
+        ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.capacity.slots))
+        return queue.capacity.slots + ahead + undecided
 
     def must_announce(self, demand: KeyDemand) -> bool:
         return demand != self.demand
@@ -256,7 +256,7 @@ class LocalKeys(KeyedGate):
         if self._limits is None:
             return []
         queue = self._queue
-        postponed = self._limits.to_postpone(queue.waiting, queue.timing.mean, queue.slots)
+        postponed = self._limits.to_postpone(queue.waiting, queue.timing.mean, queue.capacity.slots)
         for event, _ in postponed:
             queue.waiting.discard(event)
         return postponed
@@ -264,8 +264,8 @@ class LocalKeys(KeyedGate):
     def prefetch(self, undecided: int) -> int:
         queue = self._queue
         if self._limits is not None:
-            return self._limits.prefetch(queue.slots)
+            return self._limits.prefetch(queue.capacity.slots)
         if self._order is not None:
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
-            return queue.slots + prefetch.ahead(queue.timing.mean) + self.room_for_retries()
+            return queue.capacity.slots + prefetch.ahead(queue.timing.mean) + self.room_for_retries()
         return super().prefetch(undecided)

@@ -72,7 +72,7 @@ class AtMostOnce(Recovery):
         for event in events:
             if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
                 continue  # The event was lost or cancelled meanwhile.
-            if self._queue.prefetch is None:
+            if not self._queue.is_subscribed:
                 self._settlement.give_back([event])
             elif event.delivery not in started:
                 shared.admit(event)

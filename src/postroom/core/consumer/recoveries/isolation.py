@@ -21,6 +21,14 @@ class Isolation(Recovery):
         self._queue = queue
         self._settlement = settlement
         self._in_flight = in_flight
+        self._is_after_outage = False
+        self._exceeds_broker_timeout = False
+
+    def note_outage(self) -> None:
+        self._is_after_outage = True
+
+    def note_broker_timeout(self) -> None:
+        self._exceeds_broker_timeout = True
 
     def divert(self, event: InFlightEvent) -> bool:
         """Counts a crash for the event, quarantines it or marks it as a suspect."""
@@ -28,9 +36,10 @@ class Isolation(Recovery):
         headers = event.delivery.message.headers
         is_suspect = h.marked(headers) or queue.suspects.is_remembered(event)
         if not is_suspect and not event.delivery.returns:
+            self._is_after_outage = False
             return False
         # After an outage all unacknowledged events are redelivered, and none of them is to blame.
-        is_blameless = queue.after_outage or queue.outlasts
+        is_blameless = self._is_after_outage or self._exceeds_broker_timeout
         returns = 0 if is_blameless else self._in_flight.returns_by_others(event.delivery)
         # ``Settlement.note_alone`` writes this header just before a suspect starts in isolation.
         has_started_alone = 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns

@@ -103,8 +103,8 @@ class AdaptiveSize(PoolSize):
         for queue in queues:
             self._known[queue.name] = queue
             if is_elastic(queue.declaration):
-                queue.slots = 1
-                queue.has_reserve = True
+                queue.capacity.slots = 1
+                queue.capacity.has_reserve = True
         self._active = {name: profile for name, profile in self._active.items() if name in self._ceilings}
 
     # What the dispatcher asks
@@ -206,7 +206,7 @@ class AdaptiveSize(PoolSize):
         return time.monotonic() - self._short_since > PATIENCE
 
     def is_exclusive(self, queue: QueueState) -> bool:
-        return queue.needs_own_process or not queue.declaration.thread_safe
+        return queue.capacity.needs_own_process or not queue.declaration.thread_safe
 
     # What the pool reports
 
@@ -217,7 +217,7 @@ class AdaptiveSize(PoolSize):
     def isolate(self, queue: QueueState) -> bool:
         if queue.declaration.kind is not HandlerKind.FUNCTION:
             return False
-        queue.needs_own_process = True
+        queue.capacity.needs_own_process = True
         self._revise_terms([self._profile(queue.name)], time.monotonic())
         return True
 
@@ -300,10 +300,10 @@ class AdaptiveSize(PoolSize):
         for name in names:
             queue = self._known[name]
             old = with_old_code.get(name, 0)
-            if old != queue.with_old_code and queue.has_reserve:
-                queue.with_old_code = old
+            if old != queue.capacity.with_old_code and queue.capacity.has_reserve:
+                queue.capacity.with_old_code = old
                 changed.append(queue)
-        self._with_old_code = {name for name in names if self._known[name].with_old_code}
+        self._with_old_code = {name for name in names if self._known[name].capacity.with_old_code}
         return changed
 
     def _measure(self, now: float) -> None:
@@ -438,14 +438,14 @@ class AdaptiveSize(PoolSize):
                 del self._active[name]
             if not profile.adapts:
                 continue
-            slots, queue.bottleneck = self._expected_slots(profile, users)
+            slots, queue.capacity.bottleneck = self._expected_slots(profile, users)
             if is_at_rest:
                 slots = 1
-            elif slots < queue.slots and now - self._shrinking_since.setdefault(name, now) < SHRINK_SECONDS:
+            elif slots < queue.capacity.slots and now - self._shrinking_since.setdefault(name, now) < SHRINK_SECONDS:
                 continue
             self._shrinking_since.pop(name, None)
-            if slots != queue.slots:
-                queue.slots = slots
+            if slots != queue.capacity.slots:
+                queue.capacity.slots = slots
                 changed.append(queue)
         return changed
 

@@ -104,7 +104,7 @@ class FixedSize(PoolSize):
         for queue in busy:
             fair_share = math.ceil(self._capacity / len(busy))
             expected = max(self.held(queue) + self._free, fair_share)
-            queue.slots = min(self.bounds(queue).total, expected)
+            queue.capacity.slots = min(self.bounds(queue).total, expected)
         return busy
 
     def _busy_threads(self, executor: ExecutorProcess) -> int:

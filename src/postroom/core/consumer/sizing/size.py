@@ -91,10 +91,10 @@ class PoolSize(ABC):
         self._members = members
         self._ceilings = {queue.name: self.ceiling(queue.declaration) for queue in queues}
         for queue in queues:
-            queue.slots = self._ceilings[queue.name].total
-            queue.bottleneck = self.first_bottleneck(queue.declaration)
-            queue.with_old_code = 0
-            queue.has_reserve = False
+            queue.capacity.slots = self._ceilings[queue.name].total
+            queue.capacity.bottleneck = self.first_bottleneck(queue.declaration)
+            queue.capacity.with_old_code = 0
+            queue.capacity.has_reserve = False
 
     # What the dispatcher asks
 
