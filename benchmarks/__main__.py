@@ -10,6 +10,7 @@ from . import page
 BENCHES = {
     "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, without options and tuned"
     " (rows: waits, brief, awaits, computes, mixed, idle)",
+    "everyday": "measures how long jobs wait under mixed traffic, beside Dramatiq (rows: plain, small, large)",
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
     "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
     " (rows: rates, neighbour, cost)",

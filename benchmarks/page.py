@@ -26,6 +26,7 @@ SYSTEMS = ("Postroom", "Celery", "Dramatiq", "Taskiq")
 LOADS = {"waits": "a job that waits 1 s", "awaits": "a job that awaits 1 s", "computes": "a job that computes"}
 TUNED_SYSTEMS = {"Postroom": "postroom", "Celery, tuned": "celery tuned", "Dramatiq, tuned": "dramatiq tuned"}
 TUNED_LOADS = {"waits": LOADS["waits"], "brief": "a job that waits 50 ms", "computes": LOADS["computes"]}
+EVERYDAY_SYSTEMS = {"Postroom": "postroom", "Dramatiq": "dramatiq", "Dramatiq, tuned": "dramatiq tuned"}
 
 BASE = "100 jobs, 2 workers"
 FLEET = "100 jobs, 20 workers"
@@ -49,6 +50,19 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for label, contender in TUNED_SYSTEMS.items()
         },
         "idle memory: `postroom worker`": ("idle/postroom/mb", MEGABYTES),
+    },
+    "everyday": {
+        **{
+            f"the 95th percentile of the waits: {label}": (f"plain/{contender}/p95_ms", "{:,.0f} ms")
+            for label, contender in EVERYDAY_SYSTEMS.items()
+        },
+        **{
+            f"a burst of 300 invitations: {label}": (f"plain/{contender}/burst_seconds", SECONDS)
+            for label, contender in EVERYDAY_SYSTEMS.items()
+        },
+        "the longest wait with `--memory 512MB`": ("small/postroom/longest_ms", "{:,.0f} ms"),
+        "memory of a large application: Postroom": ("large/postroom/mb", MEGABYTES),
+        "memory of a large application: Dramatiq, tuned": ("large/dramatiq tuned/mb", MEGABYTES),
     },
     "jobs": {
         "Postroom": ("peers/postroom/rate", PER_SECOND),

@@ -47,6 +47,15 @@ def pss(pid: int) -> float:
     return _megabytes(pid, "smaps_rollup", "Pss:")
 
 
+def pss_of_tree(pid: int) -> float:
+    """The proportional set size in MB of a process and all its descendants."""
+    megabytes = 0.0
+    for member in tree(pid):
+        with suppress(OSError, RuntimeError):  # the process has ended
+            megabytes += pss(member)
+    return megabytes
+
+
 def peak(pid: int) -> float:
     """The most memory, in MB, that it has had at any time."""
     return _megabytes(pid, "status", "VmHWM:")

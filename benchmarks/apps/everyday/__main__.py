@@ -1,0 +1,27 @@
+"""``python -m benchmarks.apps.everyday SECONDS INVITATIONS`` waits for a worker, and then enqueues the traffic."""
+
+import sys
+import time
+
+from testbed.apps.record import folder
+from testbed.waiting import eventually
+
+from .jobs import ENQUEUE
+from .traffic import PING, plan
+
+SETTLING_SECONDS = 2.0
+"""When one process of a worker has run a job, its others may still be starting."""
+
+
+def main(seconds: float, invitations: int) -> None:
+    ENQUEUE[PING](time.monotonic(), 0.0, 0.0)
+    eventually((folder() / f"ends-{PING}").exists, "the worker runs no job")
+    time.sleep(SETTLING_SECONDS)
+    began = time.monotonic()
+    for call in plan(seconds, invitations):
+        time.sleep(max(0, began + call.at - time.monotonic()))
+        ENQUEUE[call.job](time.monotonic(), call.cpu, call.wait)
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]), int(sys.argv[2]))

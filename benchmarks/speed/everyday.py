@@ -1,0 +1,126 @@
+"""Measures how long jobs wait under mixed traffic, beside Dramatiq with its defaults and tuned, on one RabbitMQ.
+
+Six kinds of ordinary jobs arrive at random for a minute, far below the machine's capacity. At half time, 300
+invitations arrive at once. Every system gets the same calls, and a row runs only the systems that its goals need.
+
+- ``plain``: ``postroom worker`` has no options.
+- ``small``: it has ``--memory 512MB``.
+- ``large``: the application takes 3 s and 200 MB to import, and cannot be forked.
+
+A wait lasts from the call that enqueues an ordinary job to the job's start. The burst lasts from the enqueue of the
+first invitation to the end of the last. Memory is the largest PSS of all of a system's processes.
+"""
+
+import os
+import sys
+import time
+
+from benchmarks.apps.everyday.traffic import INVITE, ORDINARY, plan
+from testbed import processes
+from testbed.rabbit import RabbitNode
+from testbed.result import Result, progress
+from testbed.scene import Scene, scene
+from testbed.waiting import PATIENCE
+
+from .bench import PEERS_PYTHON, Figures, rounded
+
+APP = "benchmarks.apps.everyday"
+PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
+CORES = len(os.sched_getaffinity(0))
+TUNED_THREADS = 256
+
+WORKER = f"postroom worker --app {APP}.jobs"
+DRAMATIQ = f"dramatiq {APP}.jobs"
+TUNED_DRAMATIQ = f"{DRAMATIQ} --processes {CORES} --threads {TUNED_THREADS // CORES}"
+ROWS = {
+    "plain": {"dramatiq": DRAMATIQ, "postroom": WORKER, "dramatiq tuned": TUNED_DRAMATIQ},
+    "small": {"postroom": f"{WORKER} --memory 512MB"},
+    "large": {"postroom": WORKER, "dramatiq tuned": TUNED_DRAMATIQ},
+}
+
+SECONDS, INVITATIONS = 60.0, 300
+SHORT_SECONDS, SHORT_INVITATIONS = 2.0, 10
+SAMPLE_INTERVAL = 1.0
+
+P95_TO_TUNED = 1.5
+BURST_TO_DEFAULT = 1 / 3
+LONGEST_WAIT_MS = 5000
+MEMORY_TO_TUNED = 1.6
+
+
+def run(short: bool = False, row: str | None = None) -> Result:
+    """The short form only shows that ``postroom worker`` runs two seconds of the traffic."""
+    result = Result("everyday")
+    with RabbitNode() as node:
+        for name in ROWS:
+            if row not in (None, name):
+                continue
+            if short:
+                figures = _measure(node, name, "postroom", seconds=SHORT_SECONDS, invitations=SHORT_INVITATIONS)
+                result.at_least(f"{name}_ordinary_jobs", figures["ordinary_jobs"], 1)
+            else:
+                _compare(result, node, name)
+    return result
+
+
+def _compare(result: Result, node: RabbitNode, row: str) -> None:
+    measured = {name: _measure(node, row, name, seconds=SECONDS, invitations=INVITATIONS) for name in ROWS[row]}
+    result.note(**{row: measured})
+
+    def ratio_to(peer: str, figure: str) -> float:
+        return measured["postroom"][figure] / measured[peer][figure]
+
+    if row == "plain":
+        result.at_most("plain_p95_to_tuned", ratio_to("dramatiq tuned", "p95_ms"), P95_TO_TUNED)
+        result.at_most("plain_burst_to_default", ratio_to("dramatiq", "burst_seconds"), BURST_TO_DEFAULT)
+    elif row == "small":
+        result.at_most("small_longest_wait_ms", measured["postroom"]["longest_ms"], LONGEST_WAIT_MS)
+    else:
+        result.at_most("large_memory_to_tuned", ratio_to("dramatiq tuned", "mb"), MEMORY_TO_TUNED)
+
+
+def _measure(node: RabbitNode, row: str, contender: str, *, seconds: float, invitations: int) -> Figures:
+    """Runs a contender until every ordinary job has started, and every invitation has ended."""
+    system, *arguments = ROWS[row][contender].split()
+    ordinary_jobs = len(plan(seconds, invitations)) - invitations
+    with scene(node) as here:
+        large = "1" if row == "large" else ""
+        worker = here.start_program(PYTHON, "-m", system, *arguments, SYSTEM=system, LARGE=large)
+        traffic = here.start_program(PYTHON, "-m", APP, str(seconds), str(invitations), SYSTEM=system, LARGE="")
+        deadline = time.monotonic() + seconds + 2 * PATIENCE
+        memory, process_count = 0.0, 0
+        while len(_waits(here, *ORDINARY)) < ordinary_jobs or len(_times(here, f"ends-{INVITE}")) < invitations:
+            if worker.poll() is not None or traffic.poll() or time.monotonic() > deadline:
+                raise RuntimeError(f"{contender} has not run all jobs of the row {row}:\n{here.log()[-3000:]}")
+            time.sleep(SAMPLE_INTERVAL)
+            memory = max(memory, processes.pss_of_tree(worker.pid))
+            process_count = max(process_count, len(processes.tree(worker.pid)))
+        figures = rounded({**_timings(here), "mb": memory, "processes": process_count})
+    progress(f"{row}: {contender} {figures}")
+    return figures
+
+
+def _timings(here: Scene) -> Figures:
+    waits = _waits(here, *ORDINARY)
+    burst = _times(here, f"ends-{INVITE}")
+    return {
+        "ordinary_jobs": len(waits),
+        "p50_ms": waits[len(waits) // 2],
+        "p95_ms": waits[len(waits) * 95 // 100],
+        "longest_ms": waits[-1],
+        **{f"longest_{job}_ms": max(_waits(here, job), default=0) for job in ORDINARY},
+        "burst_seconds": max(burst.values()) - min(burst.keys()),
+    }
+
+
+def _waits(here: Scene, *jobs: str) -> list[float]:
+    """Returns the milliseconds that each call of these jobs has waited, in ascending order."""
+    waits = []
+    for job in jobs:
+        waits += [1000 * (started - enqueued) for enqueued, started in _times(here, f"starts-{job}").items()]
+    return sorted(waits)
+
+
+def _times(here: Scene, file: str) -> dict[float, float]:
+    """Maps the time of each enqueue to the time that its job has recorded. A call that ran twice counts once."""
+    return {float(enqueued): float(at) for enqueued, at in map(str.split, here.effects(file))}
