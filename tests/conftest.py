@@ -22,7 +22,7 @@ from tests.project import Project
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-pytest_plugins = ["tests.tiers", "tests.isolation"]
+pytest_plugins = ["tests.tiers", "tests.isolation", "tests.hypothesis_profile"]
 
 SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 

@@ -129,7 +129,8 @@ def pytest_options(project: DjangoProject) -> list[str]:
 
 
 def _options(project: DjangoProject) -> list[str]:
-    return [*pytest_options(project), f"--timeout={TIMEOUT}", project.tests]
+    plugins = [] if project.tests == "tests" else ["-p", "tests.hypothesis_profile"]  # see _python_path
+    return [*pytest_options(project), *plugins, f"--timeout={TIMEOUT}", project.tests]
 
 
 def _python_path(project: DjangoProject) -> str:
