@@ -13,18 +13,23 @@ BROKER ?=
 POSTGRES ?= $(wildcard /usr/lib/postgresql/*/bin)
 CASE ?=
 
+# .venv comes in three sizes, each with a stamp: .example, .test and .made, which has everything.
+# A target keeps the largest one that exists up to date. The slow tests of the manual build the site.
+FOR_EXAMPLE := $(firstword $(wildcard .venv/.made) $(wildcard .venv/.test) .venv/.example)
+FOR_TESTS := $(if $(wildcard .venv/.made)$(filter docs%,$(AREA)),.venv/.made,.venv/.test)
+
 # If this is set, each of the thousands of processes that tests start compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run assistant test test-medium test-all test-deps test-newest test-lowest test-brokers test-postgres mutants check bench soak docs clean
+.PHONY: run assistant test test-medium test-all test-deps test-newest test-lowest test-brokers test-postgres mutants check check-pins bench soak docs clean
 
-run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example chat [BROKER=amqp://user@host/vhost]
+run: $(FOR_EXAMPLE) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
 
 assistant: .venv/.made ## the example with FastAPI [PORT=8000]
 	@cd examples/assistant && ../../$(PYTHON) -m postroom run --app app --worker
 
-test: .venv/.made ## the short tests [AREA='live core/consumer' adds all tests of these folders] [JOBS=4]
+test: $(FOR_TESTS) ## the short tests [AREA='live core/consumer' adds all tests of these folders] [JOBS=4]
 	@$(PYTEST) $(SHORT)
 
 test-medium: .venv/.made ## the tests that CI runs in addition
@@ -65,6 +70,9 @@ check: .venv/.made ## style, types, layers and borders
 	@.venv/bin/lint-imports --no-logo --no-cache > .venv/layers.log 2>&1 || { cat .venv/layers.log; exit 1; }
 	@$(PYTHON) -m tests.borders
 
+check-pins: .venv/.made ## checks that the oldest supported Python can install the versions in constraints.txt
+	@$(PYTHON) -m testbed.environment pins
+
 bench: .venv/.made $(if $(filter defaults everyday jobs celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
 	@$(PYTHON) -m benchmarks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW))
 
@@ -100,6 +108,12 @@ INSTALL := $(PYTHON) -m pip install -qq --no-compile --disable-pip-version-check
 	@$(INSTALL) '.[example]'
 	@touch $@
 
+.venv/.test: pyproject.toml constraints.txt
+	@echo "installing what the tests need into .venv (about a minute)" >&2
+	$(venv)
+	@$(INSTALL) '.[test]'
+	@touch $@
+
 .venv/.made: pyproject.toml constraints.txt
 	@echo "installing what checks and tests need into .venv (about a minute)" >&2
 	$(venv)
@@ -110,8 +124,8 @@ INSTALL := $(PYTHON) -m pip install -qq --no-compile --disable-pip-version-check
 	@$(PYTHON) -m testbed.environment $* $(@D)
 	@touch $@
 
-# The systems that the benchmarks `jobs`, `celery`, `flows`, `rabbitmq`, `postgresql` and `live-peers` compare with, in their
-# own environment. Without them these run too, and say that they are missing. Oban needs Python 3.12.
+# The systems that benchmarks compare with, in their own environment. `defaults` and `everyday` need them. The others
+# also run without them, and say that they are missing. Oban needs Python 3.12.
 .venv-peers/.made: pyproject.toml constraints.txt .venv/.made
 	@echo "making .venv-peers (about a minute)" >&2
 	@for python in python3.13 python3.12 $(PYTHON); do $$python -m venv --clear .venv-peers 2>/dev/null && break; done

@@ -3,6 +3,7 @@
     python -m testbed.environment newest FOLDER    # the newest Python on this machine, and the newest packages
     python -m testbed.environment lowest FOLDER    # the oldest supported Python, and the lowest declared versions
     python -m testbed.environment python           # only prints the path of the newest Python
+    python -m testbed.environment pins             # only checks constraints.txt against the oldest supported Python
 
 Both environments have the extra ``test``, whose own packages are as new as the others allow.
 """
@@ -11,6 +12,7 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -32,6 +34,29 @@ def create(kind: str, folder: Path) -> None:
     # Most modules are never imported, and compiling them all would take longer than the rest.
     options = ["-qq", "--no-compile", "--constraint", constraints]
     subprocess.run([*pip, "install", *options, "--editable", f"{ROOT}[test]"], check=True)
+
+
+def check_pins() -> None:
+    """Resolves the pinned extra ``dev`` for the oldest supported release, such as 3.11.0, and installs nothing.
+
+    pip compares ``--python-version`` with what each package requires, but evaluates markers for the Python that runs
+    it. So that Python must have the same minor version.
+    """
+    oldest = PROJECT["requires-python"].removeprefix(">=")
+    version, python = min(pythons(PROJECT["requires-python"]).items())
+    if version[:2] != tuple(map(int, oldest.split(".")[:2])):
+        sys.exit(f"The pins cannot be checked without Python {oldest}. Install it, with its venv module.")
+    pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check"]
+    options = ["--dry-run", "--python-version", oldest, "--only-binary", ":all:"]
+    with tempfile.TemporaryDirectory() as target:
+        wanted = ["--target", target, "--constraint", ROOT / "constraints.txt", f"{ROOT}[dev]"]
+        resolved = subprocess.run(
+            [*pip, "install", *options, *wanted], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+    if resolved.returncode != 0:
+        sys.exit(
+            f"{resolved.stdout[-2000:]}\nNot every Python {oldest} can install constraints.txt. Lower a pin."
+        )
 
 
 def pythons(supported: str) -> dict[tuple[int, ...], Path]:
@@ -62,5 +87,7 @@ def lowest_versions(project: dict[str, Any]) -> list[str]:
 if __name__ == "__main__":
     if sys.argv[1] == "python":
         print(max(pythons(PROJECT["requires-python"]).items())[1])
+    elif sys.argv[1] == "pins":
+        check_pins()
     else:
         create(sys.argv[1], Path(sys.argv[2]))
