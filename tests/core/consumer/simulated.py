@@ -25,11 +25,16 @@ from tests.core.consumer.stage import Stage
 
 SEED = 0
 
+under_worker = pytest.mark.parametrize("simulated", ["worker"], indirect=True)
+"""Makes ``simulated.consumer`` start ``postroom worker`` and its jobs instead of ``process_queue``."""
+under_both_commands = pytest.mark.parametrize("simulated", ["worker", "process_queue"], indirect=True)
+"""Runs a test under each command, because they size and place their executors differently."""
+
 
 @pytest.fixture
-def simulated(tmp_path: Path) -> "SimulatedStage":
+def simulated(request: pytest.FixtureRequest, tmp_path: Path) -> "SimulatedStage":
     """A stage on a simulated machine, with the memory broker."""
-    return SimulatedStage(tmp_path)
+    return SimulatedStage(tmp_path, command=getattr(request, "param", Stage.command))
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
@@ -48,7 +53,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 class SimulatedStage(Stage):
     """It starts only commands of the form ``-m MODULE``. All of them share one import of the application."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, command: str = Stage.command) -> None:
+        self.command = command
         self.folder = folder
         self.url = URL
         self._processes = []

@@ -22,10 +22,13 @@ from testbed.written import whole_lines
 from tests.forked import Process
 
 ROOT = Path(__file__).resolve().parents[3]
+DEFAULT_APPS = {"worker": "tests.apps.acting_jobs", "process_queue": "tests.apps.shapes"}
 
 
 class Stage:
-    """``folder`` is temporary; ``url`` is the broker's."""
+    """``folder`` is temporary; ``url`` is the broker's. ``consumer`` starts ``command``."""
+
+    command = "process_queue"
 
     def __init__(self, folder: Path, url: str) -> None:
         self.folder = folder
@@ -57,9 +60,9 @@ class Stage:
             )
         return self._started(process)
 
-    def consumer(self, *flags: str, app: str = "tests.apps.shapes", **more: Any) -> Process:
-        """``process_queue`` for this application."""
-        return self.fork("-m", "postroom", "process_queue", "--app", app, *flags, **more)
+    def consumer(self, *flags: str, app: str | None = None, **more: Any) -> Process:
+        """Starts the stage's command, for this application or the command's default one."""
+        return self.fork("-m", "postroom", self.command, "--app", app or DEFAULT_APPS[self.command], *flags, **more)
 
     def fork(self, *arguments: str, terminal: int | None = None, **environment: str) -> Process:
         """As ``start``, for less processor time: see tests/forked.py. Its stdout may be a ``terminal``."""

@@ -8,7 +8,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from testbed.waiting import PATIENCE
-from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.simulated import SimulatedStage, under_both_commands
 from tests.core.consumer.stage import Stage, children, kill
 
 
@@ -35,6 +35,7 @@ def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -
 
 
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
+@under_both_commands
 def test_a_segfault_beside_others(simulated: SimulatedStage, queue: str) -> None:
     simulated.publish(queue, *({"do": "gate", "n": n} for n in range(3)))
     (bad,) = simulated.publish(queue, {"do": "segfault", "n": "bad"})
@@ -98,6 +99,7 @@ def test_a_marked_event_waits_quietly_for_the_quarantine(stage: Stage) -> None:
     assert h.number(letter.headers, h.GENERATION) < 40, "it is looked at every 2 s, and not all the time"
 
 
+@under_both_commands
 def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(simulated: SimulatedStage) -> None:
     """The killer takes the whole consumer with it: it is marked at its third coming, and counted when it does it
     again. The innocent that were in the same hand are never counted."""
@@ -116,6 +118,7 @@ def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(simulated: Simu
     assert simulated.stop(consumer) == 0
 
 
+@under_both_commands
 def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: SimulatedStage) -> None:
     (bad,) = simulated.publish("plain", {"do": "kill all"})
     for _ in range(3):
@@ -124,6 +127,7 @@ def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: Simulat
     assert f"plain {bad} is suspected of causing a crash, and now runs alone" in simulated.log(consumer)
 
 
+@under_both_commands
 def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: SimulatedStage) -> None:
     simulated.publish("threads", *({"do": "gate", "n": n} for n in range(4)))
     for _ in range(4):

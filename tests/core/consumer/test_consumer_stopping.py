@@ -8,7 +8,7 @@ import pytest
 
 from postroom.core.executor.protocol import PROTOCOL
 from testbed.waiting import PATIENCE
-from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.simulated import SimulatedStage, under_both_commands
 from tests.core.consumer.stage import ROOT, Stage, alive, children
 
 GRACE = 8.0
@@ -54,6 +54,22 @@ def test_at_once(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
     assert (figures.ready, figures.in_hand, figures.delayed, figures.dead) == (1, 0, 0, 0)
 
 
+@pytest.mark.parametrize("queue", ["threads", "tasks"])
+@under_both_commands
+def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: SimulatedStage, queue: str) -> None:
+    simulated.publish(queue, *({"do": "gate", "n": n} for n in range(100)))
+    consumer = simulated.consumer("--queue", queue)
+    simulated.until(lambda: len(simulated.ns("begin")) >= 4)
+    consumer.terminate()
+    simulated.until(lambda: simulated.broker.figures(queue).in_hand == len(simulated.ns("begin")))
+    running = simulated.ns("begin")
+    simulated.open_gate()
+    assert consumer.wait(PATIENCE) == 0
+    assert sorted(simulated.ns("end")) == sorted(simulated.ns("begin")) == sorted(running)
+    assert simulated.broker.figures(queue).ready == 100 - len(running)
+
+
+@under_both_commands
 def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
     (its,) = simulated.publish("plain", {"do": "swallow", "n": 1})
     consumer = simulated.consumer("--queue", "plain", "--grace", "0.5")

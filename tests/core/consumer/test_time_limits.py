@@ -5,7 +5,7 @@ import time
 import pytest
 
 from postroom.base.wire import headers as h
-from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.simulated import SimulatedStage, under_both_commands, under_worker
 from tests.core.consumer.stage import Stage, alive
 
 
@@ -34,6 +34,19 @@ def test_the_soft_limit_is_a_failed_attempt(stage: Stage, queue: str, do: str) -
     stage.until(lambda: "good" in stage.ns() or any(e["ns"] == ["good"] for e in stage.effects("batch done")))
 
 
+@under_worker
+def test_a_timeout_fails_only_the_late_job(simulated):
+    simulated.publish("plain", {"do": "gate", "n": "neighbour"})
+    simulated.consumer()
+    simulated.until(lambda: simulated.ns("begin"))
+    (late,) = simulated.publish("quick", {"do": "loop", "n": "late"})
+    simulated.until(lambda: simulated.dead("quick"))
+    simulated.open_gate()
+    simulated.until(lambda: simulated.ns() == ["neighbour"])
+    assert "TimeLimitReached" in simulated.reasons("quick")[late]
+    assert simulated.ns("begin") == ["neighbour", "late", "late", "late"]
+
+
 @pytest.mark.slow
 def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
     stage.publish("unhurried", {"do": "gate"})
@@ -55,6 +68,7 @@ def test_the_stacks_are_logged_even_if_a_worker_holds_the_gil(stage: Stage) -> N
 
 @pytest.mark.medium
 @pytest.mark.parametrize("is_stopping", [False, True])
+@under_both_commands
 def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: SimulatedStage, is_stopping: bool) -> None:
     """The signal's handler reads the stacks of running threads without the GIL, which can crash the process."""
     simulated.publish("unhurried", {"do": "wait", "seconds": 3.9, "n": "long"})
@@ -108,6 +122,7 @@ def test_the_hard_limit_of_a_batch_buries_exactly_one(simulated: SimulatedStage)
     assert simulated.stop(consumer) == 0
 
 
+@under_both_commands
 def test_neighbours_get_their_grace_and_are_not_counted(simulated: SimulatedStage) -> None:
     (late,) = simulated.publish("timed_threads", {"do": "swallow", "n": "late"})
     simulated.publish("timed_threads", {"do": "wait", "seconds": 0.4, "n": "neighbour"})
@@ -148,7 +163,15 @@ def test_decoding_is_limited_too(stage: Stage) -> None:
         assert "KeyError" in reasons[bad[one + 2]]
 
 
+def in_one_process(stage, *flags):
+    """Starts a consumer that runs two jobs in one process, as ``worker`` does without being told."""
+    size = () if stage.command == "worker" else ("--processes", "1", "--threads", "2")
+    return pooled(stage, *size, *flags)
+
+
 def pooled(stage, *flags):
+    if stage.command == "worker":
+        return stage.consumer("first", "hurried", *flags)
     return stage.consumer(
         "--queue", "first", "--queue", "hurried", "--queue", "batches", *flags, app="tests.apps.pooled"
     )
@@ -167,9 +190,10 @@ def test_an_events_timeout_replaces_that_of_its_queue(simulated):
 
 
 @pytest.mark.parametrize("do", ["swallow", "in C"])
+@under_both_commands
 def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
     simulated.publish("first", {"do": "gate", "n": "neighbour"})
-    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "3600")
+    in_one_process(simulated, "--kill-after", "3600")
     simulated.until(lambda: simulated.ns("begin"))
     (late,) = simulated.publish("first", {"do": do}, headers={h.TIMEOUT: 0.2, h.HARD_TIMEOUT: 0.6})
     simulated.until(lambda: simulated.dead("first"))
@@ -181,6 +205,7 @@ def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
     assert {effect["attempt"] for effect in simulated.effects("begin")} == {1}
 
 
+@under_both_commands
 def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
     simulated.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
     pooled(simulated, "--kill-after", "0")
@@ -188,6 +213,7 @@ def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
     assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(2.2, abs=0.2)
 
 
+@under_both_commands
 def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
     simulated.publish("hurried", {"do": "swallow"}, {"n": "next"})
     pooled(simulated, "--grace", "3600", "--kill-after", "0.2")
@@ -195,10 +221,11 @@ def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
 
 
 @pytest.mark.parametrize("timeout", [2, 10])
+@under_both_commands
 def test_an_event_is_not_buried_because_another_holds_the_gil(simulated, timeout):
     simulated.publish("first", {"do": "wait", "seconds": 1.5, "n": "neighbour"}, headers={h.TIMEOUT: 2})
     (stuck,) = simulated.publish("first", {"do": "in C", "n": "stuck"}, headers={h.TIMEOUT: timeout})
-    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "1")
+    in_one_process(simulated, "--kill-after", "1")
     simulated.until(lambda: simulated.dead("first") and simulated.empty("first"))
     assert simulated.reasons("first").keys() == {stuck}
     assert "killed at its hard time limit" in simulated.reasons("first")[stuck]
@@ -206,8 +233,9 @@ def test_an_event_is_not_buried_because_another_holds_the_gil(simulated, timeout
     assert simulated.ns() == ["neighbour"]
 
 
+@under_both_commands
 def test_events_that_hang_without_the_gil_are_blamed_at_once(simulated):
     simulated.publish("first", {"do": "swallow", "n": 1}, {"do": "swallow", "n": 2}, headers={h.TIMEOUT: 2})
-    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "1")
+    in_one_process(simulated, "--kill-after", "1")
     simulated.until(lambda: len(simulated.dead("first")) == 2)
     assert sorted(simulated.ns("begin")) == [1, 2]

@@ -1,0 +1,42 @@
+"""SIGHUP replaces the executors, and no job fails or runs twice for it."""
+
+import signal
+
+import pytest
+
+from testbed.waiting import PATIENCE
+from tests.core.consumer.simulated import under_both_commands
+
+pytestmark = under_both_commands
+
+
+def reload_beside_a_running_job(stage, queue):
+    stage.publish(queue, {"do": "gate", "n": "old"})
+    consumer = stage.consumer("--queue", queue)
+    stage.until(lambda: stage.ns("begin"))
+    consumer.send_signal(signal.SIGHUP)
+    stage.until(lambda: "loaded the new code" in stage.log())
+    return consumer
+
+
+@pytest.mark.parametrize("queue", ["threads", "tasks"])
+def test_a_running_job_finishes_in_the_old_process_while_new_jobs_use_another(simulated, queue):
+    reload_beside_a_running_job(simulated, queue)
+    simulated.publish(queue, {"n": "new"})
+    simulated.until(lambda: simulated.ns() == ["new"])
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty(queue))
+    assert simulated.ns() == ["new", "old"]
+    old, new = simulated.effects("begin")
+    assert old["pid"] != new["pid"]
+    simulated.until(lambda: not simulated.alive(old["pid"]))
+
+
+def test_a_shutdown_waits_for_a_job_of_the_old_code(simulated):
+    consumer = reload_beside_a_running_job(simulated, "threads")
+    consumer.terminate()
+    simulated.until(lambda: "stopping: 1 running" in simulated.log())
+    simulated.open_gate()
+    assert consumer.wait(PATIENCE) == 0
+    assert simulated.ns("begin") == simulated.ns("end") == ["old"]
+    assert simulated.empty("threads")
