@@ -10,12 +10,12 @@ from django.urls import reverse
 from django.utils.html import format_html_join
 from msgspec import structs
 
+from postroom.base.bottlenecks import held_back
 from postroom.base.formatting import count, counted, span
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.extend import settings as current_settings
-from postroom.operate.health.bottlenecks import held_back
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import MetricsReader
 

@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
+from postroom.base.bottlenecks import held_back
 from postroom.base.wire import headers as h
-from postroom.operate.health.bottlenecks import held_back
 from tests import long_runs
 
 APP = "tests.apps.sized"

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
+from postroom.base.bottlenecks import held_back
 from postroom.base.formatting import clipped, counted, per_second, span, with_name
 from postroom.base.policy import cut_offs
 from postroom.base.policy.backlog import (
@@ -44,7 +45,6 @@ from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.attempt import values_of
 from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
-from postroom.operate.health.bottlenecks import held_back
 from postroom.operate.health.check_texts import occupied_by
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge, level_without_worker
