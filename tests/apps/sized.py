@@ -44,6 +44,16 @@ def waits(seconds: float = 1.0) -> None:
     wait(seconds)
 
 
+@job("narrow", max_concurrency=3)
+def narrow() -> None:
+    wait(1)
+
+
+@job("wide", max_concurrency=100)
+def wide() -> None:
+    wait(1)
+
+
 @job("declared", concurrency=3)
 def declared() -> None:
     wait(1)
@@ -99,10 +109,10 @@ def unreliable() -> None:
 
 
 @job("throttled", backoff=1)
-def throttled() -> None:
-    """Calls a partner that refuses more than ``PARTNER_LIMIT`` requests at a time."""
+def throttled(capacity: int = PARTNER_LIMIT) -> None:
+    """Calls a partner that refuses more than ``capacity`` requests at a time."""
     with noted():
-        if len(at_partner) >= PARTNER_LIMIT:
+        if len(at_partner) >= capacity:
             time.sleep(0.05)
             raise ConnectionError("429 Too Many Requests")
         at_partner.append(None)

@@ -17,12 +17,14 @@ _REASONS: Final[dict[str, str]] = {
     Bottleneck.UNPROVEN: "until enough jobs have ended to know their memory: concurrency= skips that",
     Bottleneck.THREADS: "its share of what one worker can run: start another, where cores are free",
     Bottleneck.PROCESSES: "each in a process of its own: set processes=, or start another worker",
-    Bottleneck.CEILING: "the most that postroom worker chooses: set concurrency=, or start another worker",
+    Bottleneck.CEILING: "which is its ceiling: raise max_concurrency= on the job, or --max-concurrency",
     Bottleneck.CORES: "which keeps all cores busy: give the worker more cores, or start one on another machine",
     Bottleneck.MEMORY: "because memory is short: give the worker more, correct it with --memory, or set concurrency=",
     Bottleneck.CONNECTIONS: "to leave the database to web requests: give it more connections, or pass --connections",
     Bottleneck.SQLITE: "because it writes to SQLite, which has one writer: if it writes little, set concurrency=",
     Bottleneck.CONNECTION_POOL: "one for each connection in the application's pool: enlarge that pool",
+    Bottleneck.NEW_FAILURES: "because more have brought failures: declare what their service can take with limit=,"
+    " rate= or max_concurrency=",
     Bottleneck.FAILURES: "because most of its jobs fail: if a partner refuses them, set rate= or limit=",
 }
 
@@ -33,5 +35,9 @@ def held_back(reports: Iterable[ConsumerReport]) -> str:
     if not active or any(report.bottleneck not in _REASONS for report in active):
         return ""
     ((bottleneck, _),) = Counter(report.bottleneck for report in active).most_common(1)
-    slots = sum(report.slots for report in active)
+    return explain(bottleneck, slots=sum(report.slots for report in active))
+
+
+def explain(bottleneck: str, slots: int) -> str:
+    """Returns a clause that says why a queue has only so many slots."""
     return f"it has {counted(slots, 'slot')}, {_REASONS[bottleneck]}"

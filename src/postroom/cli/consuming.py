@@ -153,6 +153,8 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     pool = PoolFlags(args.processes, args.threads, args.concurrency, cores(), is_worker)
     if is_worker:
         pool = structs.replace(pool, memory=args.memory, connections=args.connections)
+        if args.max_concurrency is not None:
+            pool = structs.replace(pool, max_concurrency=args.max_concurrency)
     options = Options(
         app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
     )

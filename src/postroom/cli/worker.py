@@ -1,7 +1,7 @@
 """Runs the jobs of all queues, or of those that you name, until SIGTERM or Ctrl-C.
 
-It sizes itself: a queue runs eight jobs at a time, and more while that does not slow them down, as far as cores,
-memory and database connections allow. --processes and --threads give it a fixed size instead.
+It sizes itself: a queue runs eight jobs at a time, and up to 64 while they succeed as quickly as before, as far as
+cores, memory and database connections allow. --processes and --threads give it a fixed size instead.
 
 A second SIGTERM, or SIGQUIT, ends the grace period. SIGHUP reloads your code, except in a terminal, where it stops
 the worker.
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from .consuming import add_consumer_options, celery_queues, run_consumer
 from .errors import UsageError
-from .input import memory, positive
+from .input import memory, positive, up_to
 
 if TYPE_CHECKING:
     from postroom.core.consumer.choice import Choice
@@ -27,6 +27,12 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     add_consumer_options(parser, is_worker=True)
+    parser.add_argument(
+        "--max-concurrency",
+        metavar="N",
+        type=up_to(1000),
+        help="the most jobs of one queue that run at a time, unless the job declares its own size; by default 64",
+    )
     parser.add_argument(
         "--memory",
         metavar="SIZE",
@@ -47,10 +53,10 @@ def run(args: Any) -> int:
     if args.names and (args.all or args.shared):
         raise UsageError("name queues, or give --all or --shared, but not both")
     has_fixed_size = args.processes or args.threads or args.concurrency or args.in_process
-    if has_fixed_size and (args.memory or args.connections):
+    if has_fixed_size and (args.max_concurrency or args.memory or args.connections):
         raise UsageError(
-            "--memory and --connections are for a worker that sizes itself: leave them out, or leave out --processes,"
-            " --threads, --concurrency and --in-process"
+            "--max-concurrency, --memory and --connections are for a worker that sizes itself: leave them out, or"
+            " leave out --processes, --threads, --concurrency and --in-process"
         )
     named = [*args.names, *(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]
     queues: Choice = named or ("shared" if args.shared else "all")

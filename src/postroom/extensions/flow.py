@@ -104,6 +104,7 @@ class DeclareFlow(AssignQueue, frozen=True):
             ``postroom worker`` chooses both by itself, and ``process_queue`` by default executes one flow at a time.
             If you give only one of the two, the other is 1.
         processes: How many of a worker's processes execute these flows, up to 256. See ``concurrency``.
+        max_concurrency: The most flows that one worker executes at once, if it chooses the size. The default is 64.
         thread_safe: False executes each flow alone in its process. It excludes ``concurrency`` above 1.
         dedicated: The queue shares no process with others.
         prefetch: How many flows a worker holds. By default it holds about one second of work.

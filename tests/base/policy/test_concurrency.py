@@ -9,8 +9,8 @@ from postroom.base.policy.report import Bottleneck
 class Backlog:
     """Fills all slots at once, and waits for these jobs to end before it fills them again."""
 
-    def __init__(self):
-        self.rule = ConcurrencyLimit()
+    def __init__(self, ceiling=256):
+        self.rule = ConcurrencyLimit(ceiling)
         self.now = 0.0
 
     def run(self, waves, seconds, successes=lambda jobs: jobs):
@@ -29,6 +29,45 @@ class Backlog:
 
 def test_the_limit_doubles_while_jobs_are_as_quick_as_before():
     assert Backlog().run(7, lambda jobs: 1) == [8, 16, 32, 64, 128, 256, 256]
+
+
+@pytest.mark.parametrize(("ceiling", "limits"), [(3, [3, 3, 3, 3]), (20, [8, 16, 20, 20])])
+def test_the_limit_never_passes_the_ceiling(ceiling, limits):
+    assert Backlog(ceiling).run(4, lambda jobs: 1) == limits
+    hanging = ConcurrencyLimit(ceiling)
+    for second in range(100):
+        hanging.tick(second, second, hanging.limit)
+    assert (hanging.limit, hanging.bottleneck) == (ceiling, Bottleneck.CEILING)
+
+
+@pytest.mark.parametrize("capacity", range(8, 64))
+def test_a_service_that_refuses_calls_is_rarely_overfilled(capacity):
+    backlog = Backlog(64)
+    limits = backlog.run(280, lambda jobs: 1, successes=lambda jobs: capacity)
+    assert sum(limit > capacity for limit in limits) < 0.1 * len(limits)
+    assert min(limits[10:]) >= capacity / 2
+
+
+def test_a_step_that_brings_failures_is_undone_for_a_minute():
+    backlog = Backlog()
+    assert backlog.run(60, lambda jobs: 1, successes=lambda jobs: 24) == [8, 16, 32] + [16] * 57
+    assert backlog.rule.bottleneck is Bottleneck.NEW_FAILURES
+    assert backlog.run(5, lambda jobs: 1)[-2:] == [20, 25]
+
+
+def test_a_step_is_taken_again_if_the_failures_go_on_without_it():
+    backlog = Backlog(64)
+    backlog.run(10, lambda jobs: 1)
+    limits = backlog.run(20, lambda jobs: 1, successes=lambda jobs: jobs * 7 // 8)
+    assert min(limits) < 64
+    assert limits[-5:] == [64] * 5
+
+
+def test_a_queue_grows_at_once_after_an_outage():
+    backlog = Backlog(64)
+    backlog.run(10, lambda jobs: 1)
+    backlog.run(1, lambda jobs: 1, successes=lambda jobs: 0)
+    assert backlog.run(4, lambda jobs: 1) == [8, 16, 32, 64]
 
 
 def test_the_limit_stays_while_the_queue_does_not_use_it():

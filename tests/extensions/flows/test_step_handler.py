@@ -46,7 +46,7 @@ TESTED_BELOW = {"queue", "once", "using", "unique_by", "max_bytes", "version", "
 OF_KEYS = {"fair_by", "priorities", "keep", "debounce", "debounce_max"}
 """These only change the order of the queue's events, or go with ``unique_by``. See ``test_job_keys``."""
 OF_THE_QUEUE = {
-    *("processes", "dedicated", "thread_safe", "prefetch", "recycle_events", "recycle_memory"),
+    *("processes", "max_concurrency", "dedicated", "thread_safe", "prefetch", "recycle_events", "recycle_memory"),
     *("burst", "steady", "missed", "search_by", "keep_details"),
 }
 """These describe the job's executors, checks and history, so they hold for whatever runs in its queue."""

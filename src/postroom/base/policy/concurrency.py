@@ -1,7 +1,8 @@
 """Decides how many jobs of one queue ``postroom worker`` runs at a time, if its budgets allow them.
 
 A queue may run eight jobs. While it uses all its slots and its jobs succeed as quickly as before, it gets twice as
-many, up to 256. If successes take longer or become rarer, it gets fewer again, and then grows only slowly.
+many, up to its ceiling. If successes take longer, it gets fewer again. A step that brings new failures is undone for
+a minute, unless the failures go on without it. After either setback, the queue grows only by a quarter at a time.
 
 The rule judges *rounds* of outcomes. A round's *cost* is the geometric mean of its successes' durations, divided by
 the share of successes.
@@ -9,25 +10,28 @@ the share of successes.
 
 import heapq
 import math
+from collections.abc import Sequence
 from typing import Final
+
+from msgspec import Struct
 
 from .report import Bottleneck
 
 BASE: Final = 8
-"""The rule never allows fewer jobs. Other systems run about as many by default."""
-CEILING: Final = 256
+"""The rule allows fewer jobs only below a lower ceiling. Other systems run about as many by default."""
+DEFAULT_CEILING: Final = 64
+"""It is below the limits that common clients have by default, such as the 100 connections of httpx."""
 AS_FAST: Final = 1.4
-"""The limit rises after a round that costs at most so many times the usual, and falls after any other."""
-MUCH_SLOWER: Final = 2.0
-"""The limit is halved after a round that costs more than so many times the usual. Otherwise it falls by a
-quarter."""
+"""The limit rises after a round that costs at most so many times the usual. After any other it falls by a quarter,
+or by half if the round costs twice the usual."""
 MIN_SUCCESS_SHARE: Final = 0.25
 """The limit rises only after a round in which a larger share has succeeded."""
-MIN_ROUND: Final = 16
-"""A round has as many outcomes as the limit, and after the first one at least so many."""
 RESTART_PERIOD: Final = 300.0
 """A queue that was slowed starts over when the wall clock passes a multiple of so many seconds. All workers do that
 at the same time, so none takes the load of the others for normal."""
+MAX_NEW_FAILURES: Final = 2
+UNDO_SECONDS: Final = 60.0
+"""A step with more new failures is undone for so many seconds."""
 MAX_REST: Final = 1.0
 """The most seconds for which a failure keeps its slot, so that a partner's refusals cannot spin."""
 REST_FACTOR: Final = 10
@@ -36,47 +40,72 @@ RECENT_SUCCESS: Final = 5.0
 """Without a success in so many seconds, failures do not keep their slots. So a run of bad jobs passes quickly."""
 
 
-class _Round:
-    """The outcomes of the jobs that have started since ``began``."""
+class _Round(Struct):
+    """The outcomes of the jobs that have started since ``began``. ``log_seconds`` is a sum over the successes."""
 
-    def __init__(self, began: float) -> None:
-        self.began = began
-        self.was_full = False
-        self.outcomes = 0
-        self.successes = 0
-        self._log_seconds = 0.0
+    began: float
+    was_full: bool = False
+    outcomes: int = 0
+    successes: int = 0
+    log_seconds: float = 0.0
 
-    def add(self, seconds: float, jobs: int, succeeded: bool) -> None:
-        self.outcomes += jobs
-        if succeeded:
-            self.successes += jobs
-            self._log_seconds += jobs * math.log(seconds + 1e-6)
 
-    @property
-    def success_share(self) -> float:
-        return self.successes / self.outcomes
+class _Step(Struct):
+    """A limit, with the outcomes of about the last ten rounds under it."""
 
-    @property
-    def typical_seconds(self) -> float:
-        return math.exp(self._log_seconds / self.successes)
+    limit: int
+    outcomes: float = 0.0
+    failures: float = 0.0
+
+    def add(self, ended: _Round) -> None:
+        self.outcomes = 0.9 * self.outcomes + ended.outcomes
+        self.failures = 0.9 * self.failures + ended.outcomes - ended.successes
+
+    def new_failures(self, lower: "Sequence[_Step]") -> float:
+        """Returns how many of this step's failures neither the ``lower`` steps nor chance explain."""
+        usual_share = sum(step.failures for step in lower) / max(1, sum(step.outcomes for step in lower))
+        expected = self.outcomes * usual_share
+        return self.failures - AS_FAST * expected - 3 * math.sqrt(expected)
 
 
 class ConcurrencyLimit:
     """The ``limit`` of one queue in one worker, and the ``bottleneck`` that keeps it from being higher. ``now`` is
     always a monotonic time."""
 
-    def __init__(self) -> None:
-        self.limit = BASE
-        self.bottleneck = Bottleneck.STARTING
-        self._round = _Round(-math.inf)
-        self._usual_cost: float | None = None
-        self._was_slowed = False
+    def __init__(self, ceiling: int = DEFAULT_CEILING) -> None:
+        self._ceiling = ceiling
+        self._base = min(BASE, ceiling)
         self._period = 0.0
         self._raised_at: float | None = None  # while no job has ended
         self._has_outcome = False
         self._succeeded_at = -math.inf
         self._rest = MAX_REST
         self._resting_until: list[float] = []  # a heap
+        self.start_over(-math.inf)
+
+    def start_over(self, now: float) -> None:
+        """Returns to the first limit, and forgets how long the jobs take and how often they fail."""
+        self._steps = [_Step(self._base)]
+        self._round = _Round(now)
+        self._usual_cost: float | None = None
+        self._was_slowed = False
+        self._mostly_fails = False
+        self._undone: _Step | None = None
+        self._retry_at = -math.inf
+
+    @property
+    def limit(self) -> int:
+        return self._steps[-1].limit
+
+    @property
+    def bottleneck(self) -> Bottleneck:
+        if self.limit == self._ceiling:
+            return Bottleneck.CEILING
+        if self._mostly_fails:
+            return Bottleneck.FAILURES
+        if self._undone is not None:
+            return Bottleneck.NEW_FAILURES
+        return Bottleneck.SLOWER if self._was_slowed else Bottleneck.STARTING
 
     def slots(self, now: float) -> int:
         """Returns how many jobs may run now, which is the limit without the slots that failures keep."""
@@ -100,7 +129,7 @@ class ConcurrencyLimit:
             self._raised_at = now
         elif now - self._raised_at >= 1.0:
             self._raised_at += 1.0
-            self.limit = min(CEILING, self.limit + 1)
+            self._set_limit(self.limit + 1)
 
     def ended(self, now: float, seconds: float, jobs: int, succeeded: bool) -> None:
         """Counts the outcomes of so many ``jobs``, each of which took ``seconds``."""
@@ -111,50 +140,59 @@ class ConcurrencyLimit:
             heapq.heappush(self._resting_until, now + self._rest - seconds)
         if now - seconds < self._round.began:  # it began under the previous limit
             return
-        self._round.add(seconds, jobs, succeeded)
-        needed = self.limit if self._usual_cost is None else max(MIN_ROUND, self.limit)
+        self._round.outcomes += jobs
+        if succeeded:
+            self._round.successes += jobs
+            self._round.log_seconds += jobs * math.log(seconds + 1e-6)
+        needed = self.limit if self._usual_cost is None else max(2 * BASE, self.limit)
         if self._round.outcomes >= needed:
             self._end_round(now)
-
-    def start_over(self, now: float) -> None:
-        """Returns to ``BASE``, and forgets how long the jobs take."""
-        self.limit = BASE
-        self.bottleneck = Bottleneck.STARTING
-        self._usual_cost = None
-        self._was_slowed = False
-        self._round = _Round(now)
 
     def _end_round(self, now: float) -> None:
         ended = self._round
         self._round = _Round(now)
+        *lower, step = self._steps
+        step.add(ended)
+        is_outage = not ended.successes and step.failures < step.outcomes  # This limit has worked before.
+        if lower and not is_outage and step.new_failures(lower) > MAX_NEW_FAILURES:
+            self._undone = self._steps.pop()
+            self._retry_at = now + UNDO_SECONDS
+            return
+        if self._undone and now < self._retry_at and self._undone.new_failures([step]) <= MAX_NEW_FAILURES:
+            self._undone = None  # The failures go on, so that step has not caused them.
         if not ended.successes:
             self.start_over(now)
-            self.bottleneck = Bottleneck.FAILURES
-            return
-        self._rest = min(MAX_REST, REST_FACTOR * ended.typical_seconds)
-        cost = ended.typical_seconds / ended.success_share
+        self._mostly_fails = ended.successes <= MIN_SUCCESS_SHARE * ended.outcomes
+        if ended.successes:
+            self._judge_cost(now, ended)
+
+    def _judge_cost(self, now: float, ended: _Round) -> None:
+        typical_seconds = math.exp(ended.log_seconds / ended.successes)
+        self._rest = min(MAX_REST, REST_FACTOR * typical_seconds)
+        cost = typical_seconds * ended.outcomes / ended.successes
         usual = self._usual_cost or cost
         between = math.sqrt(usual * cost)
         if cost <= AS_FAST * usual:
             self._usual_cost = min(usual, between)
-            self._raise(ended)
-            return
-        if self.limit == BASE:  # the jobs have become slower for reasons of their own
+            if ended.was_full and not self._mostly_fails:
+                self._grow(now)
+        elif self.limit == self._base:  # the jobs have become slower for reasons of their own
             self._usual_cost = between
-            return
-        step = self.limit // 2 if cost > MUCH_SLOWER * usual else self.limit // 4
-        self.limit = max(BASE, self.limit - step)
-        self.bottleneck = Bottleneck.SLOWER
-        self._was_slowed = True
-
-    def _raise(self, ended: _Round) -> None:
-        if ended.success_share <= MIN_SUCCESS_SHARE:
-            self.bottleneck = Bottleneck.FAILURES
-            return
-        if ended.was_full:
-            step = self.limit // 4 if self._was_slowed else self.limit
-            self.limit = min(CEILING, self.limit + step)
-        if self.limit == CEILING:
-            self.bottleneck = Bottleneck.CEILING
         else:
-            self.bottleneck = Bottleneck.SLOWER if self._was_slowed else Bottleneck.STARTING
+            decrease = self.limit // 2 if cost > 2 * usual else self.limit // 4
+            self._set_limit(self.limit - decrease)
+            self._was_slowed = True
+
+    def _grow(self, now: float) -> None:
+        *lower, step = self._steps
+        if self._undone and (now < self._retry_at or (lower and step.new_failures(lower) >= 1)):
+            return
+        is_careful = self._undone is not None or self._was_slowed
+        self._set_limit(self.limit + (self.limit // 4 if is_careful else self.limit))
+
+    def _set_limit(self, limit: int) -> None:
+        """Takes a step, and keeps the lower ones to which it may be undone: the first, and those with outcomes."""
+        limit = min(max(self._base, limit), self._ceiling)
+        self._steps[1:] = [step for step in self._steps[1:] if step.limit <= limit and step.outcomes]
+        if self.limit < limit:
+            self._steps.append(_Step(limit))

@@ -35,6 +35,8 @@ class Bottleneck(StrEnum):
     SQLITE = "sqlite"
     CONNECTION_POOL = "connection pool"
     FAILURES = "failures"
+    NEW_FAILURES = "new failures"
+    """More jobs at a time have brought failures, so that step was undone."""
     SLOWER = "slower"
     """More jobs at a time have made each of them slower."""
     THREADS = "threads"

@@ -4,11 +4,13 @@ from typing import Literal
 
 from msgspec import Struct
 
+from .concurrency import DEFAULT_CEILING
+
 
 class PoolFlags(Struct, frozen=True):
     """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``.
     ``adapts`` is true for ``postroom worker``. Its ``memory``, in bytes, and its ``connections`` override what it
-    finds."""
+    finds. ``max_concurrency`` is the ceiling of the jobs that declare none."""
 
     processes: int | None = None
     threads: int | None = None
@@ -17,6 +19,7 @@ class PoolFlags(Struct, frozen=True):
     adapts: bool = False
     memory: int | None = None
     connections: int | None = None
+    max_concurrency: int = DEFAULT_CEILING
 
 
 class Startup(Struct):

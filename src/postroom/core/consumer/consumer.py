@@ -31,6 +31,7 @@ from postroom.errors import DeclarationError, SettingsError
 from . import cut_offs
 from .announcer import Announcer
 from .ask_broker_url import BrokerURL
+from .backlog_log import BacklogLog
 from .burial_hooks import BurialHooks
 from .choice import Choice, chosen, in_short, require_support
 from .deliveries import Deliveries
@@ -233,6 +234,8 @@ class Consumer:
         gc.set_threshold(10_000, 10, 10)
         for each in (self._watchdog, self._status, self._metrics):
             background.start(each.run())
+        if self._options.pool.adapts:
+            background.start(BacklogLog(self._broker, self._status.full_queues).run())
         background.start(look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project))
         if prefixes := tuple({queue.policy.sibling_prefix for queue in self._served} - {""}):
             background.start(look_for_unserved(self._broker, prefixes, self._deliveries.queues))

@@ -129,6 +129,14 @@ class Status:
         self._occupants_of.clear()
         return [self._report(self._queues[name], now, running, processes) for name in queues if name in self._queues]
 
+    def full_queues(self) -> list[QueueState]:
+        """Returns the queues that would run more events if they had more slots."""
+        queues = [queue for queue in self._active.all() if queue.is_subscribed and not queue.subscription.paused]
+        return [queue for queue in queues if self._bottleneck(queue, self._busy_slots(queue))]
+
+    def _busy_slots(self, queue: QueueState) -> int:
+        return sum(executor.workload.slots.get(queue.name, 0) for executor in self._executors.all)
+
     def _running(self) -> dict[str, list[Running]]:
         """Returns the running events by queue, including those in the quarantine and in executors with old code."""
         found: dict[str, list[Running]] = {}

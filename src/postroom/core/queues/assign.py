@@ -73,6 +73,15 @@ class Options(Struct, frozen=True, kw_only=True):
     keep_results: float | None = None
     burst: tuple[float, float] = (120.0, 240.0)
     steady: tuple[float, float] = (30.0, 60.0)
+    max_concurrency: int | None = None
+
+    def check_size(self, queue: str) -> None:
+        """Raises DeclarationError if the options both fix the queue's size and leave it to the worker."""
+        if self.max_concurrency is not None and (self.concurrency or self.processes):
+            raise DeclarationError(
+                f"queue {queue!r}: max_concurrency lets the worker choose a size, but concurrency and processes fix"
+                " it; give one or the other"
+            )
 
 
 class Calls(Protocol):
@@ -178,6 +187,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         processes: How many executors run the handler: 1 by default, and at most 256. In the shared pool of
             ``process_queue --processes``, its product with ``concurrency`` is an upper bound, and a queue that
             declares neither may use the whole pool.
+        max_concurrency: It is refused here, because only jobs and flows grow by themselves. Use ``concurrency``.
         dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.
         thread_safe: False runs each event alone in its process, and a plain function on the main thread. Use it for
             pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
@@ -269,6 +279,11 @@ class AssignQueue(_OtherOptions, frozen=True):
         queue = route.queue
         options = self.in_seconds()
         _check(queue.name, kind, options)
+        if options.max_concurrency is not None and not getattr(target, "is_job", False):
+            raise DeclarationError(
+                f"queue {queue.name!r}: max_concurrency is for @job and @flow, which grow by themselves; give"
+                " concurrency instead"
+            )
         rules = {} if self.retry_rules is None else self.retry_rules
         _check_rules(queue.name, rules)
         if queue.order is not None and kind.is_batch:
@@ -472,6 +487,7 @@ def _payload_type(target: Any) -> Any:
 def _check(name: str, kind: HandlerKind, options: Options) -> None:
     for option, value, kinds in (
         ("concurrency", options.concurrency, int | None),
+        ("max_concurrency", options.max_concurrency, int | None),
         ("processes", options.processes, int | None),
         ("batch_size", options.batch_size, int),
         ("prefetch", options.prefetch, int | None),
@@ -505,10 +521,12 @@ def _check(name: str, kind: HandlerKind, options: Options) -> None:
             )
     if not 0 <= options.batch_seconds <= 3600:
         raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
-    for option, maximum in (("batch_size", 10_000), ("concurrency", 1000), ("processes", 256)):
+    maxima = {"batch_size": 10_000, "concurrency": 1000, "max_concurrency": 1000, "processes": 256}
+    for option, maximum in maxima.items():
         size = getattr(options, option)
         if size is not None and size > maximum:
             raise DeclarationError(f"queue {name!r}: {option} is {size}; give at most {maximum}")
+    options.check_size(name)
     if not options.thread_safe and (options.concurrency or 1) > 1:
         raise DeclarationError(
             f"queue {name!r}: thread_safe=False runs one job in each process; replace concurrency with processes"

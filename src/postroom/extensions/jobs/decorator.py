@@ -36,6 +36,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     timeout: float | timedelta | None
     concurrency: int | None
     processes: int | None
+    max_concurrency: int | None
     dedicated: bool
     thread_safe: bool
     prefetch: int | None
@@ -132,6 +133,9 @@ def job(name: Any = None, **options: Any) -> Any:
         once: Runs the job in a transaction of Django or SQLAlchemy that records its id for 7 days, so that its writes
             to that database take effect exactly once. It cannot be combined with ``unique_by``.
         using: The alias of Django's database for ``once``, if it is not the default one.
+        max_concurrency: The most jobs that one worker runs at once, up to 1,000. ``postroom worker`` grows to it
+            while that helps, within its budgets. The default is its ``--max-concurrency``, or 64. It cannot be
+            combined with ``concurrency`` or ``processes``.
         concurrency: How many jobs run at once in each process, on threads or as async tasks, up to 1,000. Without it
             and ``processes``, ``postroom worker`` chooses both by itself, and ``process_queue`` by default runs one
             job at a time. If you give only one of the two, the other is 1.

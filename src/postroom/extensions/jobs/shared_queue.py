@@ -131,6 +131,7 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
         once=any(its.once for its in each),
         keep_results=max((its.keep_results for its in each if its.keep_results is not None), default=None),
     )
+    options.check_size(queue.name)
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
     handler = _dispatcher(partial(_select, jobs, options.timeout), first)
     return structs.replace(

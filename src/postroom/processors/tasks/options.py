@@ -24,7 +24,15 @@ QUEUE_OPTIONS: Final = (
     "rate",
     "search_by",
 )
-WORKER_OPTIONS: Final = ("concurrency", "dedicated", "processes", "recycle_events", "recycle_memory", "timeout")
+WORKER_OPTIONS: Final = (
+    "concurrency",
+    "dedicated",
+    "max_concurrency",
+    "processes",
+    "recycle_events",
+    "recycle_memory",
+    "timeout",
+)
 OPTIONS: Final = ("keep_results", "retry_rules", *QUEUE_OPTIONS, *WORKER_OPTIONS)
 """The options of a backend, which apply to all of its queues."""
 TASK_OPTIONS: Final = ("backoff", "max_attempts", "retry_rules", "timeout")

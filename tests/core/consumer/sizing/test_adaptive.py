@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from postroom import DeclarationError, assign_queue, job
 from postroom.base.bottlenecks import held_back
 from postroom.base.wire import headers as h
 from tests import long_runs
@@ -60,8 +61,10 @@ def bottleneck(stage, queue):
 @pytest.mark.parametrize(
     ("queue", "most", "executors", "reason"),
     [
-        ("waits", 256, 1, "it has 256 slots, the most that postroom worker chooses: set concurrency="),
-        ("awaits", 256, 1, "it has 256 slots, the most"),
+        ("waits", 64, 1, "it has 64 slots, which is its ceiling: raise max_concurrency="),
+        ("awaits", 64, 1, "it has 64 slots, which is its ceiling"),
+        ("wide", 100, 1, "it has 100 slots, which is its ceiling"),
+        ("narrow", 3, 1, "it has 3 slots, which is its ceiling"),
         ("computes", 2, 2, "it has 2 slots, which keeps all cores busy"),
         ("unsafe", 8, 8, "it has 8 slots, "),
         ("declared", 3, 1, "it has 3 slots, as its job declares"),
@@ -69,12 +72,63 @@ def bottleneck(stage, queue):
     ],
 )
 def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, executors, reason):
-    backlog(simulated, queue, 70 if most < 5 else 6 * most + 50)
+    backlog(simulated, queue, 70 if most < 5 else 10 * most + 30)
     worker = start(simulated)
     time.sleep(10 if most > 8 else 4)
     assert most_at_once(simulated) == most
     assert len(simulated.children(worker.pid)) == executors
     assert bottleneck(simulated, queue).startswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("flags", "queue", "most"),
+    [
+        (("--max-concurrency", "5"), "waits", 5),
+        (("--max-concurrency", "2"), "narrow", 3),
+        (("--threads", "8"), "narrow", 3),
+        pytest.param(("--max-concurrency", "256"), "waits", 256, marks=pytest.mark.medium),
+    ],
+)
+def test_the_ceiling_of_a_job_overrides_that_of_the_worker(simulated, flags, queue, most):
+    backlog(simulated, queue, 6 * most)
+    start(simulated, *flags)
+    time.sleep(10)
+    assert most_at_once(simulated) == most
+
+
+@pytest.mark.parametrize(
+    ("decorator", "error"),
+    [
+        (lambda: job("none", max_concurrency=0), "max_concurrency is 0"),
+        (lambda: job("many", max_concurrency=1001), "give at most 1000"),
+        (lambda: job("both", max_concurrency=4, processes=2), "give one or the other"),
+        (lambda: assign_queue("plain", max_concurrency=4), "give concurrency instead"),
+    ],
+)
+def test_a_ceiling_that_cannot_apply_is_refused(own_registry, decorator, error):
+    def work(payload: dict) -> None: ...
+
+    with pytest.raises(DeclarationError, match=error):
+        decorator()(work)
+
+
+def test_a_queue_stays_below_the_size_at_which_a_partner_refuses_it(simulated):
+    simulated.publish("throttled", *[{"capacity": 10}] * 400)
+    start(simulated)
+    time.sleep(5)
+    settled = time.monotonic()
+    time.sleep(10)
+    assert {effect["error"] for effect in simulated.effects("end") if effect["at"] > settled} == {""}
+    assert "throttled is held back: it has 8 slots, because more have brought failures" in simulated.log()
+
+
+def test_the_log_names_what_holds_a_backlog_back_once_a_minute(simulated):
+    backlog(simulated, "narrow", 300)
+    simulated.publish("waits", {"seconds": 100})  # It uses its only slot, but no job waits.
+    start(simulated, "--max-concurrency", "1")
+    time.sleep(80)
+    line = "narrow is held back: it has 3 slots, which is its ceiling: raise max_concurrency= on the job"
+    assert simulated.log().count(line) == simulated.log().count("held back") == 2
 
 
 def test_a_queue_does_not_crowd_a_small_service(simulated):
@@ -90,17 +144,17 @@ def test_a_queue_does_not_crowd_a_small_service(simulated):
 @pytest.mark.slow
 def test_unrelated_failures_do_not_hold_a_queue_back(simulated):
     backlog(simulated, "unreliable", 900)
-    start(simulated)
+    start(simulated, "--max-concurrency", "256")
     time.sleep(10)
     assert most_at_once(simulated) >= 64
 
 
 @pytest.mark.slow
 def test_a_hanging_queue_leaves_room_for_another(simulated):
-    simulated.publish("waits", *[{}] * 600, *[{"seconds": 100}] * 400)
+    simulated.publish("waits", *[{}] * 300, *[{"seconds": 100}] * 400)
     start(simulated)
     time.sleep(14)
-    assert len(simulated.ns("begin")) - len(simulated.ns()) == 256
+    assert len(simulated.ns("begin")) - len(simulated.ns()) == 64
     backlog(simulated, "crowds", 8)
     time.sleep(1.5)
     assert simulated.ns().count("crowds") == 8

@@ -17,7 +17,6 @@ from typing import Final
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy import budgets
 from postroom.base.policy.budgets import Budget, Claim
-from postroom.base.policy.concurrency import CEILING
 from postroom.base.policy.report import Bottleneck
 from postroom.base.system import container
 from postroom.base.wire import headers as h
@@ -87,8 +86,9 @@ class AdaptiveSize(PoolSize):
     def ceiling(self, queue: QueueDeclaration) -> Bounds:
         if not is_elastic(queue):
             return declared_bounds(queue, queue.processes or 1)
-        per_executor = min(CEILING, queue.recycle_events or CEILING) if queue.thread_safe else 1
-        return Bounds(self._cores, per_executor, CEILING)
+        total = queue.max_concurrency or self._resources.max_concurrency
+        per_executor = min(total, queue.recycle_events or total) if queue.thread_safe else 1
+        return Bounds(self._cores, per_executor, total)
 
     def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
         return Bottleneck.STARTING if is_elastic(queue) else Bottleneck.DECLARED
@@ -134,7 +134,7 @@ class AdaptiveSize(PoolSize):
         profile = self._profile(queue.name)
         room = profile.room(Claim.GROWTH)
         if self.has_room_for(queue):
-            return int(max(1, min(room, CEILING)))
+            return int(max(1, min(room, profile.ceiling.total)))
         return int(min(0, max(room, 1 - profile.held)))  # no queue gives up its last slot
 
     def has_room_for(self, queue: QueueState) -> bool:
@@ -342,12 +342,15 @@ class AdaptiveSize(PoolSize):
         """Returns how many jobs of the queue the pool's processes could hold, for each reason."""
         if not profile.is_measured:
             return [(1, Bottleneck.STARTING)]
-        caps = [(CEILING, Bottleneck.CEILING)]
+        caps = [(profile.ceiling.total, Bottleneck.CEILING)]
         if profile.company >= Company.ALONE:
             return [*caps, (self.processes, Bottleneck.MEMORY)] if self._lacks_memory else caps
         processes = min(self.processes, self._cores) if self._lacks_memory else self._cores
-        per_executor = max(1, int(BUSY_SHARE / profile.cpu + 1e-6)) if profile.cpu > 1 / CEILING / 2 else CEILING
-        caps.append((per_executor * processes, Bottleneck.CORES if processes == self._cores else Bottleneck.MEMORY))
+        if profile.cpu:
+            per_executor = max(1, int(BUSY_SHARE / profile.cpu + 1e-6))
+            caps.append(
+                (per_executor * processes, Bottleneck.CORES if processes == self._cores else Bottleneck.MEMORY)
+            )
         connections = min((load.capacity(profile) for load in self._loads.values()), default=math.inf)
         if connections < math.inf:
             caps.append((int(connections) * processes, Bottleneck.CONNECTION_POOL))
@@ -420,7 +423,7 @@ class AdaptiveSize(PoolSize):
         size = max((load.meter.idle_memory for load in self._loads.values()), default=0)
         available = self._resources.available_memory
         if available is None or not size:
-            return CEILING
+            return self.threads
         is_exclusive = any(profile.company is Company.EXCLUSIVE for profile in self._active.values())
         least = 1 if is_exclusive and self.processes == 1 else 0
         return max(least, available // (2 * size))

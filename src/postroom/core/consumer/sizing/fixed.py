@@ -39,6 +39,11 @@ class FixedSize(PoolSize):
         return FixedSize(processes, self._capacity // processes, self.is_worker)
 
     def ceiling(self, queue: QueueDeclaration) -> Bounds:
+        bounds = self._share_of_pool(queue)
+        most = queue.max_concurrency or bounds.total
+        return Bounds(min(bounds.executors, most), min(bounds.per_executor, most), min(bounds.total, most))
+
+    def _share_of_pool(self, queue: QueueDeclaration) -> Bounds:
         declared = declared_bounds(queue, self.processes)
         is_open = self._leaves_open(queue)
         if queue.kind.is_async:  # it needs no threads
@@ -57,6 +62,8 @@ class FixedSize(PoolSize):
         return Bounds(min(total, self.processes), per_executor, min(total, per_executor * self.processes))
 
     def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
+        if self.ceiling(queue).total == queue.max_concurrency:
+            return Bottleneck.CEILING
         return Bottleneck.POOL if self._leaves_open(queue) else Bottleneck.DECLARED
 
     def _leaves_open(self, queue: QueueDeclaration) -> bool:

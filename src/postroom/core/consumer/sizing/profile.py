@@ -68,7 +68,7 @@ class QueueProfile:
         self.adapts = is_elastic(queue.declaration)
         self.is_exempt = not self.adapts and ceiling.total > 1
         """Whether it has asked for several slots. It gets them whatever the budgets say."""
-        self.rule = ConcurrencyLimit()
+        self.rule = ConcurrencyLimit(ceiling.total)
         self.cap = (1, Bottleneck.STARTING)
         """The most slots that it could use if it had the worker to itself, and why."""
         self.held = 0

@@ -36,6 +36,7 @@ class Resources:
 
     def __init__(self, flags: PoolFlags) -> None:
         self.cores = flags.cores
+        self.max_concurrency = flags.max_concurrency
         self.available_memory: int | None = None
         self._memory = Budget(Bottleneck.MEMORY)
         self._unproven = Budget(Bottleneck.UNPROVEN)
