@@ -12,7 +12,7 @@ SOAKS = {
     "ordinary-day": "simulates slow jobs, bursts and deploys: none waits beside a free slot, and none runs twice",
     "safe-defaults": "runs postroom worker against scarce resources (rows: pool, sqlite, memory)",
     "neighbours": "runs 200 kinds of jobs beside a site, which must not suffer"
-    " (rows: one, three, one-pgbouncer, three-pgbouncer)",
+    " (rows: one, three, one-pgbouncer, three-pgbouncer, clients)",
     "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
     "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
     "alarm": "sets RabbitMQ's memory alarm under load",

@@ -13,6 +13,8 @@ PgBouncer in transaction mode, with its defaults of 20 connections to the server
 
 One worker has a backlog of every kind all the time. Three workers share this machine, and each takes all its cores
 for its own. So they have a backlog only of the kinds that the database or a partner limits. The others keep arriving.
+
+The row ``clients`` has other jobs and goals, which ``neighbours_clients.py`` describes.
 """
 
 import json
@@ -57,6 +59,7 @@ ROWS = {
     "three": Row(3, pooled=False),
     "one-pgbouncer": Row(1, pooled=True),
     "three-pgbouncer": Row(3, pooled=True),
+    "clients": None,
 }
 
 
@@ -75,7 +78,15 @@ def run(short: bool = False, row: str | None = None, seconds: float | None = Non
         seconds = SHORT_SECONDS if short else SECONDS
     result = Result("neighbours")
     for name in ROWS:
-        if row in (None, name):
+        if row not in (None, name):
+            continue
+        if name == "clients":
+            from soaks import neighbours_clients  # Only this row needs Redis and its client.
+
+            with scene("postgresql") as here:
+                neighbours_clients.play(result, here, seconds, short=short)
+                _report_misses(result, name, here)
+        else:
             _play(result, name, seconds, short)
     return result
 

@@ -54,9 +54,7 @@ def check_pins() -> None:
             [*pip, "install", *options, *wanted], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
     if resolved.returncode != 0:
-        sys.exit(
-            f"{resolved.stdout[-2000:]}\nNot every Python {oldest} can install constraints.txt. Lower a pin."
-        )
+        sys.exit(f"{resolved.stdout[-2000:]}\nNot every Python {oldest} can install constraints.txt. Lower a pin.")
 
 
 def pythons(supported: str) -> dict[tuple[int, ...], Path]:

@@ -14,6 +14,7 @@ missing() {
     done <<PROGRAMS
 amqp-publish amqp-tools
 pgbouncer pgbouncer
+redis-server redis-server
 mariadbd mariadb-server-core
 my_print_defaults mariadb-client-core
 chromium-headless-shell chromium-headless-shell

@@ -25,3 +25,8 @@ def test_the_rules_and_queries_find_their_metrics():
 @pytest.mark.usefixtures("pgbouncer_installed")
 def test_workers_harm_no_neighbour():
     holds("neighbours", row="three-pgbouncer")
+
+
+def test_a_crash_and_timeouts_fail_no_job_that_shares_a_client():
+    require_program("redis-server", "redis-server")
+    holds("neighbours", row="clients")
