@@ -228,6 +228,7 @@ class Kernel:
     def __init__(self, seed: int) -> None:
         self.now = BOOT
         self.cores = 2
+        self.open_files = 100_000
         self.memory = 16_000_000_000
         self.chance = Random(f"{seed} kernel")
         self.hub = getcurrent()

@@ -88,6 +88,7 @@ def install(kernel: Kernel, seed: int) -> None:
                 "cores": lambda: kernel.cores,
                 "available_memory": kernel.available_memory,
                 "max_threads": _nothing,
+                "allow_open_files": lambda wanted: min(wanted, kernel.open_files),
             },
             process_usage: {
                 "resident": kernel.resident,

@@ -9,13 +9,18 @@ from soaks.simulator.kernel import current
 
 from .sized import noted
 
+with_model = set()  # the processes that have loaded it
+
 
 def declare(name: str, **options: object) -> None:
     @job(name, **options)
-    def work(waits: float = 0.0, computes: float = 0.0, memory: int = 0) -> None:
+    def work(waits: float = 0.0, computes: float = 0.0, memory: int = 0, model: int = 0) -> None:
         if (scope := StatementScope.current()) is not None:  # as if it had used the database
             scope.has_used_database = True
         process = current().process
+        if model and process not in with_model:
+            with_model.add(process)
+            process.memory += model
         process.memory += memory
         with noted():
             current().compute(computes)

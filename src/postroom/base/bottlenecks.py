@@ -14,13 +14,16 @@ _REASONS: Final[dict[str, str]] = {
     Bottleneck.STARTING: "and gets more as long as that does not slow its jobs down: concurrency= skips that",
     Bottleneck.SLOWER: "because more have slowed its jobs down: declare what their service can take with limit= or"
     " rate=, or set concurrency=",
-    Bottleneck.UNPROVEN: "until enough jobs have ended to know their memory: concurrency= skips that",
+    Bottleneck.UNPROVEN: "until enough jobs have run to know their memory: concurrency= skips that",
     Bottleneck.THREADS: "its share of what one worker can run: start another, where cores are free",
     Bottleneck.PROCESSES: "each in a process of its own: set processes=, or start another worker",
     Bottleneck.CEILING: "which is its ceiling: raise max_concurrency= on the job, or --max-concurrency",
     Bottleneck.CORES: "which keeps all cores busy: give the worker more cores, or start one on another machine",
     Bottleneck.MEMORY: "because memory is short: give the worker more, correct it with --memory, or set concurrency=",
     Bottleneck.CONNECTIONS: "to leave the database to web requests: give it more connections, or pass --connections",
+    Bottleneck.UNBOUND: "because the worker cannot tell which jobs use your database: call"
+    " postroom.sqlalchemy.bind(), or pass --connections",
+    Bottleneck.OPEN_FILES: "to stay within the limit of open files: raise it with ulimit -n or LimitNOFILE",
     Bottleneck.SQLITE: "because it writes to SQLite, which has one writer: if it writes little, set concurrency=",
     Bottleneck.CONNECTION_POOL: "one for each connection in the application's pool: enlarge that pool",
     Bottleneck.NEW_FAILURES: "because more have brought failures: declare what their service can take with limit=,"

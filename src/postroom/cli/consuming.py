@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from postroom.core.consumer.choice import Choice
 
 KILL_AFTER = 8.0
+OPEN_FILES = 16_384  # enough for all the jobs that a worker runs by itself
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
 
@@ -145,7 +146,7 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     from msgspec import structs
 
     from postroom.base.policy.startup import PoolFlags
-    from postroom.base.system.container import cores
+    from postroom.base.system.container import allow_open_files, cores
     from postroom.core.consumer.consumer import Options, consume
 
     grace = default_grace(is_worker) if args.grace is None else args.grace
@@ -155,6 +156,9 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
         pool = structs.replace(pool, memory=args.memory, connections=args.connections)
         if args.max_concurrency is not None:
             pool = structs.replace(pool, max_concurrency=args.max_concurrency)
+        open_files = allow_open_files(OPEN_FILES)
+        if open_files < OPEN_FILES:
+            pool = structs.replace(pool, open_files=open_files)
     options = Options(
         app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
     )

@@ -33,6 +33,7 @@ from .outbox import (
     databases,
     in_own_transaction,
     in_transaction,
+    is_deferred,
     open_transactions,
     opened,
     publish_in_transaction,
@@ -75,6 +76,9 @@ class DjangoDatabase:
 
     def vendor(self) -> str:
         return connections[databases()[0].name].vendor
+
+    def defers_locks(self) -> bool:
+        return is_deferred(databases()[0].name)
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         await self.call_in_transaction(partial(publish_in_transaction, queue, messages, delay, None))

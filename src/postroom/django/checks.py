@@ -33,7 +33,7 @@ from . import manage
 from .inbox import Inbox
 from .live import audiences, queues
 from .models import Inbox as InboxTable
-from .outbox import databases, is_missing, on_this_connection
+from .outbox import databases, is_deferred, is_missing, on_this_connection
 from .settings import KEYS
 from .unimported import unimported_workers
 
@@ -239,16 +239,8 @@ def check_sqlite(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> lis
             id="postroom.W004",
         )
         for alias in (source.name for source in databases())
-        if _is_deferred(alias)
+        if is_deferred(alias)
     ]
-
-
-def _is_deferred(alias: str) -> bool:
-    connection: Any = connections[alias]
-    if connection.vendor != "sqlite" or connection.is_in_memory_db():
-        return False
-    mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode"))
-    return mode.upper() not in ("IMMEDIATE", "EXCLUSIVE")
 
 
 @checks.register(checks.Tags.database)

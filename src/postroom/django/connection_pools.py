@@ -17,10 +17,13 @@ def connection_pools() -> list[ConnectionPool]:
         options = database["OPTIONS"].get("pool")
         if options and connections[alias].vendor == "postgresql":
             given = {} if options is True else options
-            size = given.get("max_size") or given.get("min_size", DEFAULT_SIZE)
+            min_size = given.get("min_size", DEFAULT_SIZE)
+            size = given.get("max_size") or min_size
             shortage = (
                 f"Django's pool for the database {alias!r} has at most {size} connections, so jobs may fail while"
                 ' they wait for one. Raise max_size in its OPTIONS["pool"]'
             )
-            pools.append(ConnectionPool(size, shortage, for_plain=True, for_async=True))
+            pools.append(
+                ConnectionPool(size, shortage, for_plain=True, for_async=True, min_size=min_size, max_idle=size)
+            )
     return pools

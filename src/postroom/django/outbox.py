@@ -372,6 +372,15 @@ def is_missing(alias: str) -> bool:
     return in_a_file and not Path(file).exists()
 
 
+def is_deferred(alias: str) -> bool:
+    """Returns whether the database is an SQLite file whose transactions take the write lock only when they write."""
+    connection: Any = connections[alias]
+    if connection.vendor != "sqlite" or connection.is_in_memory_db():
+        return False
+    mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode"))
+    return mode.upper() not in ("IMMEDIATE", "EXCLUSIVE")
+
+
 def _driver_dialect(connection: Any) -> Dialect:
     placeholder = "?" if connection.vendor == "sqlite" else "%s"
     return Dialect(connection.vendor, placeholder, connection.Database.Error)

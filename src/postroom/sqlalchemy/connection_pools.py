@@ -28,5 +28,7 @@ def connection_pools(binding: Binding) -> list[ConnectionPool]:
                     " pool_size"
                 )
                 enough_for = size + DEFAULT_OVERFLOW if size == DEFAULT_SIZE else size
-                pools.append(ConnectionPool(enough_for, shortage, for_plain=not is_async, for_async=is_async))
+                pools.append(
+                    ConnectionPool(enough_for, shortage, for_plain=not is_async, for_async=is_async, max_idle=size)
+                )
     return pools

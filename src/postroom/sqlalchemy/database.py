@@ -243,6 +243,9 @@ class SQLAlchemyDatabase:
     def vendor(self) -> str:
         return self.binding.url.get_backend_name()
 
+    def defers_locks(self) -> bool:
+        return False  # By default, sqlite3 begins a transaction only at its first write.
+
     def connection_pools(self) -> list[ConnectionPool]:
         return connection_pools(self.binding)
 

@@ -55,15 +55,18 @@ def test_a_given_number_of_connections_includes_the_reserve(connections):
 
 
 def test_threads_stay_within_half_of_what_the_system_allows():
-    assert budgets.most_threads(None) == budgets.most_threads(60_000) == budgets.THREADS
-    assert budgets.most_threads(256).urgent == pytest.approx(128)
+    assert budgets.thread_limits(None) == budgets.thread_limits(60_000) == budgets.THREADS
+    assert budgets.thread_limits(256).urgent == 128
 
 
-def test_a_worker_that_lags_starts_fewer_jobs_beside_its_long_ones_and_recovers():
-    limits = most = budgets.THREADS
-    for _ in range(20):
-        limits = budgets.thread_limits(most, limits, running=limits.growth, running_long=100, lag=1)
-    assert (limits.growth, limits.urgent) == (108, most.urgent)
-    for _ in range(12):
-        limits = budgets.thread_limits(most, limits, running=limits.growth, running_long=100, lag=0.01)
-    assert limits == most
+@pytest.mark.parametrize(
+    ("long_jobs", "in_transaction", "has_room"),
+    [(4, 4, True), (5, 5, False), (5, 0, True), (12, 0, True), (13, 0, False)],
+)
+def test_behind_a_pooler_long_jobs_without_a_transaction_leave_room_for_another_queue(
+    long_jobs, in_transaction, has_room
+):
+    budget = Budget(Bottleneck.CONNECTIONS, budgets.pooler_limits(long_jobs, busy=in_transaction))
+    budget.charge(long_jobs, is_long=True)
+    assert (budget.room(1, Claim.LONG) > 0) is has_room
+    assert budget.room(1, Claim.GROWTH) <= 0

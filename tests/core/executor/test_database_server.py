@@ -1,5 +1,6 @@
 """Counts the connections that the application's database can spare."""
 
+import sqlite3
 import threading
 import uuid
 from collections.abc import Callable, Iterator
@@ -25,7 +26,7 @@ def use(monkeypatch: pytest.MonkeyPatch) -> Use:
 
     def use(connect: Callable[[], object]) -> None:
         source = SimpleNamespace(open=lambda: OutboxDatabase.open("default", connect))
-        runtime = SimpleNamespace(database=SimpleNamespace(outboxes=lambda: [source]))
+        runtime = SimpleNamespace(database=SimpleNamespace(outboxes=lambda: [source], defers_locks=lambda: False))
         monkeypatch.setattr(database_server, "current", lambda: runtime)
 
     monkeypatch.setattr(database_server, "_counter", database_server._Counter())
@@ -69,6 +70,28 @@ def test_a_pooler_is_detected(use: Use, postgres_server, bouncer, name, through_
         count = count_connections()
         assert count.free > 0
         assert count.is_pooled is (server is bouncer)
+
+
+@pytest.mark.postgres
+@pytest.mark.medium
+def test_behind_a_pooler_only_a_client_in_a_transaction_is_busy(use: Use, bouncer, name):
+    use(lambda: psycopg.connect(bouncer.address(name)))
+    with closing(psycopg.connect(bouncer.address(name))) as client:
+        client.execute("SELECT 1")
+        assert count_connections().busy == 1
+        client.commit()
+        assert count_connections().busy == 0
+
+
+@pytest.mark.parametrize(
+    ("journal", "statement", "free"), [("wal", "BEGIN", 1), ("wal", "BEGIN IMMEDIATE", 0), ("delete", "BEGIN", 0)]
+)
+def test_sqlite_admits_another_writer_in_wal_mode_while_it_is_unlocked(use: Use, tmp_path, journal, statement, free):
+    use(lambda: sqlite3.connect(tmp_path / "db", timeout=0))
+    with closing(sqlite3.connect(tmp_path / "db")) as job:
+        job.execute(f"PRAGMA journal_mode = {journal}")
+        job.execute(statement)
+        assert count_connections().free == free
 
 
 def test_a_server_that_does_not_answer_has_no_connections_and_is_asked_only_once(use: Use, monkeypatch):

@@ -102,3 +102,45 @@ def test_a_worker_overlaps_djangos_jobs_that_read_but_not_those_that_write(tmp_p
     with site.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "worker", cwd=tmp_path):
         eventually(lambda: all(each.exists() and each.read_text().count("-") == 20 for each in notes), STARTING)
     assert ["++" in each.read_text() for each in notes] == [True, False]
+
+
+SLOW_JOBS = """
+import contextlib, time
+from pathlib import Path
+from django.db import connection, transaction
+from postroom import job
+
+def note(text):
+    with Path("notes").open("a") as notes:
+        notes.write(text)
+
+@job
+def preview(seconds: float, is_atomic: bool = False) -> None:
+    note("+")
+    with transaction.atomic() if is_atomic else contextlib.nullcontext():
+        connection.cursor().execute("CREATE TABLE IF NOT EXISTS t (n)")
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline and "-" not in Path("notes").read_text():
+            time.sleep(0.05)
+    note("-")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "slow_call", "expected"),
+    [("IMMEDIATE", "60", "++--"), ("IMMEDIATE", "4, is_atomic=True", "+-+-"), ("DEFERRED", "4", "+-+-")],
+)
+def test_a_slow_job_is_overtaken_on_sqlite_only_if_that_is_safe(tmp_path, mode, slow_call, expected):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/__init__.py").touch()
+    (tmp_path / "shop/jobs.py").write_text(SLOW_JOBS)
+    database = sqlite_database(tmp_path / "db").django
+    database["OPTIONS"]["transaction_mode"] = mode
+    site = project(tmp_path, database, "INSTALLED_APPS += ['shop']")
+    site.manage("migrate")
+    site.manage("shell", "-c", f"from shop.jobs import preview; preview.enqueue({slow_call}); preview.enqueue(0)")
+    notes = tmp_path / "notes"
+    with site.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "worker", cwd=tmp_path):
+        eventually(lambda: notes.exists() and len(notes.read_text()) == 4, STARTING)
+    assert notes.read_text() == expected

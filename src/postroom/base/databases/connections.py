@@ -58,12 +58,16 @@ class DatabaseKind(StrEnum):
 
 class ConnectionPool(Struct, frozen=True, array_like=True):
     """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain
-    handlers, of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
+    handlers, of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise.
+
+    It opens ``min_size`` connections at once, and keeps up to ``max_idle`` open after their use."""
 
     enough_for: int
     shortage: str
     for_plain: bool
     for_async: bool
+    min_size: int = 0
+    max_idle: int = 0
 
 
 def row_count(cursor: Any) -> int:

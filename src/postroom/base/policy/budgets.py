@@ -40,11 +40,11 @@ class Limits(NamedTuple):
 
 UNLIMITED: Final = Limits(math.inf, math.inf, math.inf, math.inf)
 THREADS: Final = Limits(320, 352, 376, 384)
-"""For plain jobs. One queue at its ceiling leaves others room to grow."""
+"""For plain jobs. Several queues at the default ceiling leave others room to grow."""
 TASKS: Final = Limits(1024, 1088, 1136, 1152)
 """For async jobs."""
-MAX_LAG: Final = 0.15
-"""A worker whose timers are later than so many seconds cannot keep up with its jobs."""
+FILES_PER_JOB: Final = 8
+"""How many of a process's open files each job is charged."""
 
 MEMORY_SHARES: Final = Limits(0.7, 0.8, 0.85, 0.9)
 """Of the memory that is available to jobs."""
@@ -52,10 +52,10 @@ MIN_MEMORY: Final = 10_000_000
 """The bytes that count as available in any case, so that one job can run."""
 NEGLIGIBLE_MEMORY: Final = 1_000_000
 """Jobs that need fewer bytes are not charged for them."""
-FIRST_JOB_MEMORY: Final = 100_000_000
-"""The bytes that a job is charged until one of its queue has ended or run long, but at most a tenth of the memory."""
+SMALL_MEMORY: Final = 100_000_000
+"""Up to so many bytes, and a tenth of the memory, count as small. A queue's first jobs are charged as much."""
 UNPROVEN_MEMORY: Final = 500_000_000
-"""The bytes that must be free for each job beyond its queue's first slot and those that ``proven_slots`` covers."""
+"""The bytes that must be free for each job beyond those that its queue's earlier jobs vouch for."""
 PROOF_SECONDS: Final = 1.0
 
 CONNECTION_SHARES: Final = Limits(0.6, 0.66, 0.7, 0.75)
@@ -69,10 +69,10 @@ LAST_CONNECTIONS: Final = Limits(1, 1, 1, 2)
 SHORT_JOBS_SHARE: Final = 0.22
 URGENT_JOBS_SHARE: Final = 0.15
 """While a larger share of the connections is free, a short or an urgent job gets one beside all long jobs."""
-POOLER_CONNECTIONS: Final = Limits(5, 5, 6, 7)
+POOLER_CONNECTIONS: Final = Limits(4, 5, 6, 7)
 """A pooler does not tell its size. Three workers stay below the 20 connections of PgBouncer's default."""
-ASSUMED_CONNECTIONS: Final = Limits(15, 18, 20, 21)
-"""For a server that cannot be asked. SQLAlchemy's default pool has 15."""
+ASSUMED_CONNECTIONS: Final = 15
+"""For a server that cannot be asked. SQLAlchemy's default pool has as many."""
 
 
 class Booking(NamedTuple):
@@ -136,28 +136,12 @@ class Budget:
         return math.floor(amount / cost + 1e-6)
 
 
-def most_threads(allowed: int | None) -> Limits:
-    """Returns the highest limits for plain jobs, if the system allows so many threads and processes. Half of these
-    are left to the jobs' subprocesses and to other programs."""
+def thread_limits(allowed: int | None) -> Limits:
+    """Returns the limits for synchronous jobs, if the system allows so many threads and processes. Half of these are
+    left to the jobs' subprocesses and to other programs."""
     if allowed is None or allowed / 2 >= THREADS.urgent:
         return THREADS
-    return THREADS.times(max(2 * BASE, allowed / 2) / THREADS.urgent)
-
-
-def thread_limits(most: Limits, previous: Limits, running: float, running_long: float, lag: float) -> Limits:
-    """Returns the limits for plain jobs, after the worker's timer has been late by ``lag`` seconds.
-
-    On a machine that is too busy for the worker itself, further jobs only delay all others, urgent ones too. So the
-    limits fall by a quarter then, and otherwise rise by a tenth. Long jobs keep no worker busy, so they do not count.
-    """
-    if lag > MAX_LAG:
-        short = min(previous.growth, running) - running_long
-        growth = running_long + max(BASE, short * 3 / 4)
-    else:
-        growth = max(running_long + BASE, previous.growth * 1.1)
-    if growth >= most.growth:
-        return most
-    return most.times(growth / most.growth)._replace(urgent=most.urgent)
+    return given_limits(max(BASE, allowed // 2))
 
 
 def core_limits(cores: int, used_by_long: float) -> Limits:
@@ -204,11 +188,19 @@ def _least_connections(running_long: int, free_share: float) -> Limits:
     return least._replace(first=max(FEW_CONNECTIONS.first, running_long + 1))
 
 
-def given_limits(connections: int) -> Limits:
-    """Returns limits whose reserve is part of so many connections."""
-    growth = max(1, connections * 4 // 5)
-    first = min(connections, max(growth + 1, connections - 1))
-    return Limits(growth, math.ceil((growth + first) / 2), first, connections)
+def pooler_limits(running_long: int, busy: int) -> Limits:
+    """Returns the limits behind a pooler, which has ``busy`` connections in a transaction. Further long jobs hold
+    none while they wait, so the reserve lies on top of them. That is bounded, because session pooling keeps one."""
+    waiting = min(BASE, max(0, running_long - busy))
+    growth, *reserve = POOLER_CONNECTIONS
+    return Limits(growth, *(limit + waiting for limit in reserve))
+
+
+def given_limits(jobs: int) -> Limits:
+    """Returns limits for so many jobs, including the reserve."""
+    growth = max(1, jobs * 4 // 5)
+    first = min(jobs, max(growth + 1, jobs - 1))
+    return Limits(growth, math.ceil((growth + first) / 2), first, jobs)
 
 
 def proven_slots(before: float, seconds: float, running: int) -> float:

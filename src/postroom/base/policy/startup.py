@@ -10,7 +10,8 @@ from .concurrency import DEFAULT_CEILING
 class PoolFlags(Struct, frozen=True):
     """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``.
     ``adapts`` is true for ``postroom worker``. Its ``memory``, in bytes, and its ``connections`` override what it
-    finds. ``max_concurrency`` is the ceiling of the jobs that declare none."""
+    finds. ``max_concurrency`` is the ceiling of the jobs that declare none. ``open_files`` is the limit of each
+    process, if jobs could reach it."""
 
     processes: int | None = None
     threads: int | None = None
@@ -20,6 +21,7 @@ class PoolFlags(Struct, frozen=True):
     memory: int | None = None
     connections: int | None = None
     max_concurrency: int = DEFAULT_CEILING
+    open_files: int | None = None
 
 
 class Startup(Struct):

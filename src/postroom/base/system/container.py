@@ -1,4 +1,4 @@
-"""Reads how many cores and how much memory this process may use, considering its container."""
+"""Reads how many cores, threads, files and bytes this process may use, considering its container."""
 
 import math
 import os
@@ -64,6 +64,22 @@ def max_threads(root: Path = Path("/")) -> int | None:
     if of_user != resource.RLIM_INFINITY:
         limits.append(of_user)
     return min((limit for limit in limits if limit is not None), default=None)
+
+
+def allow_open_files(wanted: int) -> int:
+    """Raises the soft limit of open files towards ``wanted``, for this process and its future children. Returns how
+    many of them are allowed."""
+    import resource  # Windows has no such module
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (OSError, ValueError):  # macOS allows less than it says
+            return soft
+    return wanted
 
 
 def available_memory(root: Path = Path("/"), *, limit: int | None = None) -> int | None:

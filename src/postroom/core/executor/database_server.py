@@ -8,6 +8,7 @@ from typing import Final
 
 from postroom.base.databases.connections import DatabaseKind
 from postroom.base.system import threads
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
 
 from .protocol import ConnectionCount
@@ -34,6 +35,10 @@ SELECT most, greatest(0, most - (used - 1)), pg_backend_pid() FROM (
     FROM pg_roles WHERE rolname = session_user AND rolconnlimit > 0
 ) AS limits (most, used) ORDER BY 2, 1 LIMIT 1
 """
+_BUSY: Final = """
+SELECT count(*) - 1 FROM pg_stat_activity
+WHERE datname = current_database() AND usename = session_user AND state IS DISTINCT FROM 'idle'
+"""
 
 log = logging.getLogger("postroom")
 
@@ -49,7 +54,7 @@ def database_kind() -> DatabaseKind:
 
 
 def count_connections() -> ConnectionCount:
-    """Asks the application's PostgreSQL server, on a connection of its own. If that fails or takes longer than
+    """Asks the application's database, on a connection of its own. If that fails or takes longer than
     ``COUNT_TIMEOUT``, the count is zero."""
     return _counter.count()
 
@@ -74,11 +79,26 @@ class _Counter:
     def _ask(self) -> ConnectionCount:
         database = current().database
         assert database is not None
+        if database.defers_locks():
+            return ConnectionCount(limit=1, free=0)
         with closing(database.outboxes()[0].open()) as server:
+            if server.dialect.vendor == DatabaseKind.SQLITE:
+                return ConnectionCount(limit=1, free=int(_admits_writer(server)))
             ((limit, free, backend_pid),) = server.do(_COUNT)
             # A pooler tells its clients an invented process id.
             self._is_pooled = server.backend_pid() not in (None, backend_pid)
-        return ConnectionCount(limit, free, self._is_pooled)
+            busy = server.do(_BUSY)[0][0] if self._is_pooled else 0
+        return ConnectionCount(limit, free, self._is_pooled, busy)
+
+
+def _admits_writer(sqlite: OutboxDatabase) -> bool:
+    """Returns whether the database is in WAL mode, once its write lock is free. The consumer takes an answer that is
+    late for a no."""
+    if sqlite.do("PRAGMA journal_mode")[0][0] != "wal":
+        return False
+    sqlite.do("BEGIN IMMEDIATE")
+    sqlite.do("ROLLBACK")
+    return True
 
 
 _counter: Final = _Counter()

@@ -229,11 +229,13 @@ class CountConnections(Struct, tag=30, array_like=True):
 
 class ConnectionCount(Struct, tag=31, array_like=True):
     """Up: the server accepts ``limit`` connections, of which ``free`` are left. Both are 0 if it has refused ours.
-    If ``is_pooled``, a pooler such as PgBouncer is in between, whose own limit is unknown."""
+    If ``is_pooled``, a pooler such as PgBouncer is in between, whose own limit is unknown, and ``busy`` of its
+    connections are in a transaction. SQLite has one ``free`` if another job may write now."""
 
     limit: int
     free: int
     is_pooled: bool = False
+    busy: int = 0
 
 
 class LogFailure(Struct, tag=32, array_like=True):

@@ -126,6 +126,10 @@ class ApplicationDatabase(Protocol):
     def vendor(self) -> str:
         """Returns the kind of database that has the first of the ``outboxes``, such as ``postgresql``."""
 
+    def defers_locks(self) -> bool:
+        """Returns whether that database is SQLite with deferred transactions. One that has read then fails to write
+        if another has written meanwhile."""
+
     def connection_pools(self) -> "list[ConnectionPool]":
         """Returns the pools whose size is known, without connecting."""
 

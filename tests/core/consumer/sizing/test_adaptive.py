@@ -11,7 +11,9 @@ import pytest
 
 from postroom import DeclarationError, assign_queue, job
 from postroom.base.bottlenecks import held_back
+from postroom.base.databases.connections import ConnectionPool
 from postroom.base.wire import headers as h
+from soaks.simulator.database import SimulatedDatabase
 from tests import long_runs
 
 APP = "tests.apps.sized"
@@ -291,6 +293,62 @@ def test_any_mix_of_jobs_ends_within_the_budgets(simulated, seed):
     assert len(simulated.ns("begin")) == jobs
     assert most_at_once(simulated) <= connections
     assert all(queues == ["unsafe_kind"] for queues in companies(simulated) if "unsafe_kind" in queues)
+
+
+@pytest.mark.parametrize("memory", ["700MB", "8GB"])
+def test_a_job_returns_to_the_process_that_has_its_model(simulated, memory):
+    start(simulated, "--memory", memory, app=MANY)
+    for run in range(1, 5):
+        simulated.publish(KINDS[0], {"computes": 0.5, "model": 300_000_000})
+        simulated.until(lambda run=run: len(simulated.ns()) == run)
+        time.sleep(1)
+        simulated.publish(KINDS[1], {"waits": 100})
+        time.sleep(1)
+    assert len({effect["process"] for effect in simulated.effects("end")}) == 1
+
+
+@pytest.mark.parametrize("queue", [KINDS[0], "unsafe_kind"])
+@pytest.mark.parametrize(("memory", "has_copies"), [("700MB", False), ("8GB", True)])
+def test_a_backlog_loads_its_model_again_only_if_that_fits(simulated, queue, memory, has_copies):
+    start(simulated, "--memory", memory, app=MANY)
+    call = {"computes": 0.5, "model": 300_000_000}
+    simulated.publish(queue, call)
+    simulated.until(simulated.ns)
+    time.sleep(1)
+    simulated.publish(KINDS[1], *[{"waits": 5 + number / 7} for number in range(30)])
+    time.sleep(1)
+    simulated.publish(queue, *[call] * 50)
+    simulated.until(lambda: len(simulated.ns()) == 81, 100)
+    processes = {effect["process"] for effect in simulated.effects("end") if effect["n"] == queue}
+    assert (len(processes) > 1) is has_copies
+
+
+@pytest.mark.parametrize(("min_size", "processes"), [(1, 8), (10, 3)])
+def test_a_process_is_charged_the_connections_that_its_pool_keeps(simulated, min_size, processes):
+    pool = ConnectionPool(10, "", for_plain=True, for_async=True, min_size=min_size, max_idle=10)
+    SimulatedDatabase.connection_pools = lambda self: [pool]  # The simulation runs in a fork.
+    simulated.publish("unsafe_kind", *[{"waits": 1}] * 100)
+    worker = start(simulated, "unsafe_kind", "--connections", "30", app=MANY)
+    time.sleep(6)
+    assert len(simulated.children(worker.pid)) == processes
+
+
+@pytest.mark.parametrize(("memory", "running"), [(1_000_000, 8), (200_000_000, 1)])
+def test_running_jobs_that_stay_small_let_more_start_in_a_small_container(simulated, memory, running):
+    simulated.publish(KINDS[0], *[{"waits": 100, "memory": memory}] * 8)
+    start(simulated, "--memory", "512MB", app=MANY)
+    time.sleep(9)
+    assert most_at_once(simulated) == running
+
+
+def test_jobs_stay_within_the_limit_of_open_files(simulated):
+    simulated.machine.kernel.open_files = 256
+    backlog(simulated, "waits", 200)
+    backlog(simulated, "awaits", 200)
+    start(simulated)
+    time.sleep(8)
+    assert 20 < most_at_once(simulated) <= 32
+    assert "limit of open files" in simulated.log()
 
 
 def test_it_logs_what_it_has_found(simulated):

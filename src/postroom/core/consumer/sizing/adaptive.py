@@ -11,14 +11,13 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Final
 
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy import budgets
 from postroom.base.policy.budgets import Budget, Claim
 from postroom.base.policy.report import Bottleneck
-from postroom.base.system import container
 from postroom.base.wire import headers as h
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
@@ -62,9 +61,6 @@ class AdaptiveSize(PoolSize):
         self._cores = resources.cores
         declared = [self.ceiling(queue).total for queue in queues if not is_elastic(queue)]
         self.threads = int(budgets.THREADS.urgent) + sum(total for total in declared if total > 1)
-        self._most_threads = budgets.most_threads(container.max_threads())
-        self._thread_budget = Budget(Bottleneck.THREADS, self._most_threads)
-        self._task_budget = Budget(Bottleneck.THREADS, budgets.TASKS)
         self._process_budget = Budget(Bottleneck.PROCESSES, budgets.process_limits(self._cores))
         self._core_budget = Budget(Bottleneck.CORES, budgets.core_limits(self._cores, 0), is_shareable=True)
         self._known: dict[str, QueueState] = {}  # including queues that have moved to another pool
@@ -77,7 +73,9 @@ class AdaptiveSize(PoolSize):
         self._measure_at = 0.0  # the earliest time of the next measurement
         self._needed_at = time.monotonic()  # when all processes were last needed
         self._short_since = math.inf  # since when the pool has lacked an executor
-        self._lacks_memory = False  # for another process
+        self._grown_at = math.inf  # when it asked for the executors that are starting
+        self._start_seconds = 0.0  # how long an executor takes to start
+        self._process_size = 0  # the bytes of an executor without jobs
         self._booked: QueueProfile | None = None
         self._booked_at = 0.0
 
@@ -158,13 +156,38 @@ class AdaptiveSize(PoolSize):
 
     def places(self, queue: QueueState) -> list[Place]:
         profile = self._profile(queue.name)
-        loads = [load for load in self._loads.values() if load.executor.accepts_events]
+        loads = self._open_loads(profile)
         places = self._fit_places(profile, loads)
         if any(place.free for place in places) or not self._is_impatient(profile):
             return places
         unfit = [load for load in loads if load.company not in (None, Company.EXCLUSIVE)]
         fit = {place.executor for place in places}
         return places + [self._place_in(load, profile) for load in unfit if load.executor not in fit]
+
+    def _open_loads(self, profile: QueueProfile) -> list[ExecutorLoad]:
+        """Returns the executors that the queue may use, whatever runs there now."""
+        loads = [load for load in self._loads.values() if load.executor.accepts_events]
+        if profile.company is not Company.EXCLUSIVE:
+            loads = [load for load in loads if not load.is_reserved]
+        if self._must_return(profile):
+            return [load for load in loads if load.has_model(profile)]
+        return loads
+
+    def _must_return(self, profile: QueueProfile) -> bool:
+        """Returns whether the queue's next job must run where its model is, because there is room for it, or no
+        memory for another copy."""
+        if not profile.model_memory:
+            return False
+        homes = [load for load in self._loads.values() if load.executor.accepts_events and load.has_model(profile)]
+        if profile.company is not Company.EXCLUSIVE:
+            homes = [load for load in homes if not load.is_reserved]
+        tolerable = (None,) if profile.company is Company.EXCLUSIVE else (None, Company.WAITING)
+        has_room = any(load.company in tolerable and profile.queue.name not in load.slots for load in homes)
+        if has_room and (profile.company >= Company.ALONE or not profile.held):
+            return True
+        loading = sum(profile.queue.name in load.slots and load not in homes for load in self._loads.values())
+        room = self._resources.available_memory * budgets.MEMORY_SHARES.growth
+        return bool(homes) and (1 + loading) * profile.model_memory > room
 
     def _fit_places(self, profile: QueueProfile, loads: list[ExecutorLoad]) -> list[Place]:
         """Returns the executors whose jobs are fit company for the queue, and the empty ones that it may occupy."""
@@ -199,9 +222,13 @@ class AdaptiveSize(PoolSize):
 
     def _is_impatient(self, profile: QueueProfile) -> bool:
         """Returns whether the queue should stop waiting for a process with fit company."""
-        if profile.company is Company.EXCLUSIVE or (profile.held and not profile.is_exempt):
+        if profile.company is Company.EXCLUSIVE:
             return False
-        if self._lacks_memory or _next_is_urgent(profile.queue):
+        if self._must_return(profile):
+            return True
+        if profile.held and not profile.is_exempt:
+            return False
+        if profile.process_cap[0] <= len(self._loads) or _next_is_urgent(profile.queue):
             return True
         return time.monotonic() - self._short_since > PATIENCE
 
@@ -224,6 +251,9 @@ class AdaptiveSize(PoolSize):
     def became_ready(self, executor: ExecutorProcess, pools: Sequence[ConnectionPool]) -> None:
         self._loads[executor] = ExecutorLoad(executor, pools)
         self._short_since = math.inf
+        if self._grown_at < math.inf:
+            self._start_seconds = time.monotonic() - self._grown_at
+            self._grown_at = math.inf
         self._resources.became_ready(executor)
 
     def used_database(self, queue: QueueState) -> None:
@@ -246,6 +276,7 @@ class AdaptiveSize(PoolSize):
         for profile in map(self._profile, crashed):
             profile.rule.start_over(time.monotonic())
             profile.proven_slots = 0.0
+            profile.has_crashed = True
         load.update({}, self._profile)
 
     def stop(self) -> None:
@@ -272,13 +303,9 @@ class AdaptiveSize(PoolSize):
 
     # Ten times a second
 
-    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def adjust(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
         now = time.monotonic()
         self.count_slots()
-        threads = self._thread_budget
-        threads.limits = budgets.thread_limits(
-            self._most_threads, threads.limits, threads.used, threads.used_by_long, lag
-        )
         if now >= self._measure_at:
             cpu_time = time.thread_time()
             self._measure(now)
@@ -288,8 +315,9 @@ class AdaptiveSize(PoolSize):
         busy = [profile for profile in self._active.values() if profile.held or profile.queue.waiting]
         self._book(now)
         if counter := next((executor for executor in self._loads if executor.accepts_events), None):
-            self._resources.count_connections(counter)
-        self._set_processes(now, self._needed_processes(busy))
+            self._resources.count_connections(counter, busy)
+        self._reserve_models(busy)
+        self._set_processes(now, busy)
         changed = self._assign_slots(busy, now)
         return changed + self._count_old_code(with_old_code)
 
@@ -314,7 +342,10 @@ class AdaptiveSize(PoolSize):
             load.meter.measure(usages)
         for name, profile in self._active.items():
             profile.measured(now, interval, usages[name])
-        self._resources.measure_memory(self, sum(load.meter.used_memory for load in self._loads.values()))
+        loads = self._loads.values()
+        self._process_size = max((load.meter.resting_size for load in loads), default=0)
+        used_memory = sum(load.meter.used_memory for load in loads)
+        self._resources.measure(self, used_memory, kept_connections=sum(sum(load.kept_connections) for load in loads))
 
     def _revise_terms(self, profiles: list[QueueProfile], now: float) -> None:
         """Refunds all slots, updates what those of these queues cost, and charges them again."""
@@ -327,30 +358,28 @@ class AdaptiveSize(PoolSize):
     def _set_terms(self, profile: QueueProfile, now: float) -> None:
         profile.classify(now, self.is_exclusive(profile.queue))
         profile.uses_database = self._resources.uses_database(profile)
+        kept = max((load.meter.kept_by(profile.queue.name) for load in self._loads.values()), default=0)
+        profile.model_memory = kept if kept >= self._resources.small_memory else 0
+        profile.process_cap = self._process_cap(profile)
         profile.charges = self._resources.charges(profile)
         cores = profile.child_cores
         if profile.company >= Company.ALONE:
             cores += profile.cpu
             profile.charges.append(Charge(self._process_budget, 1))
-        else:
-            profile.charges.append(Charge(self._task_budget if profile.is_async else self._thread_budget, 1))
         if cores >= MIN_CORES:
             profile.charges.append(Charge(self._core_budget, cores))
-        profile.cap = min(self._resources.caps(profile) + self._caps(profile), key=lambda cap: cap[0])
+        profile.cap = min(self._resources.caps(profile) + self._caps(profile), key=itemgetter(0))
 
     def _caps(self, profile: QueueProfile) -> list[tuple[int, Bottleneck]]:
         """Returns how many jobs of the queue the pool's processes could hold, for each reason."""
         if not profile.is_measured:
             return [(1, Bottleneck.STARTING)]
-        caps = [(profile.ceiling.total, Bottleneck.CEILING)]
         if profile.company >= Company.ALONE:
-            return [*caps, (self.processes, Bottleneck.MEMORY)] if self._lacks_memory else caps
-        processes = min(self.processes, self._cores) if self._lacks_memory else self._cores
+            return [profile.process_cap]
+        processes, bottleneck = min((self._cores, Bottleneck.CORES), profile.process_cap, key=itemgetter(0))
+        caps = [(profile.ceiling.total, Bottleneck.CEILING)]
         if profile.cpu:
-            per_executor = max(1, int(BUSY_SHARE / profile.cpu + 1e-6))
-            caps.append(
-                (per_executor * processes, Bottleneck.CORES if processes == self._cores else Bottleneck.MEMORY)
-            )
+            caps.append((max(1, int(BUSY_SHARE / profile.cpu + 1e-6)) * processes, bottleneck))
         connections = min((load.capacity(profile) for load in self._loads.values()), default=math.inf)
         if connections < math.inf:
             caps.append((int(connections) * processes, Bottleneck.CONNECTION_POOL))
@@ -381,12 +410,13 @@ class AdaptiveSize(PoolSize):
             self._booked.passed_over_since = math.inf
             self._booked = None
 
-    def _needed_processes(self, busy: list[QueueProfile]) -> int:
-        """Returns how many executors are in use, plus those that the most demanding queue could fill now."""
-        loads = [load for load in self._loads.values() if load.executor.accepts_events]
-        in_use = [load for load in loads if load.company is not None]
-        wanted = max((self._wanted_processes(profile, in_use) for profile in busy), default=0)
-        return max(1, len(in_use) + wanted)
+    def _reserve_models(self, busy: list[QueueProfile]) -> None:
+        """Keeps other jobs out of the executors to which a job must return that is not thread-safe."""
+        exclusive = [
+            profile for profile in busy if profile.company is Company.EXCLUSIVE and self._must_return(profile)
+        ]
+        for load in self._loads.values():
+            load.is_reserved = any(map(load.has_model, exclusive))
 
     def _wanted_processes(self, profile: QueueProfile, in_use: list[ExecutorLoad]) -> int:
         queue = profile.queue
@@ -394,39 +424,49 @@ class AdaptiveSize(PoolSize):
         startable = min(startable, self.bounds(queue).total - profile.held)
         if startable > 0 and not profile.is_exempt:
             startable = min(startable, self.free_for(queue))
-        if startable <= 0:
+        if startable <= 0 or self._must_return(profile):
             return 0
         if profile.company >= Company.ALONE:
             return startable
-        fit = [load for load in in_use if load.company is profile.company]
+        fit = [load for load in in_use if load.company is profile.company and not load.is_reserved]
         if any(self._place_in(load, profile).free for load in fit):
             return 0
         return int(self._may_spread(profile, fit))
 
-    def _set_processes(self, now: float, needed: int) -> None:
+    def _set_processes(self, now: float, busy: list[QueueProfile]) -> None:
+        """Asks for the executors that are in use, plus those that the most demanding queue could fill and afford."""
+        in_use = [load for load in self._loads.values() if load.executor.accepts_events and load.company is not None]
+        needed = max(1, len(in_use))
+        for profile in busy:
+            needed = max(needed, min(len(in_use) + self._wanted_processes(profile, in_use), profile.process_cap[0]))
         able = sum(executor.accepts_events for executor in self._members)
         self._short_since = min(self._short_since, now) if needed > able else math.inf
         if needed < self.processes:
-            self._lacks_memory = False
             if now - self._needed_at > IDLE_SECONDS:
                 self.processes = needed
             return
         self._needed_at = now
-        affordable = self._affordable_processes()
-        self._lacks_memory = affordable == 0 and (self._lacks_memory or needed > self.processes)
-        if able >= self.processes:  # otherwise the memory of those that are starting is not known yet
-            self.processes = min(needed, self.processes + affordable)
+        if self._start_seconds > PATIENCE and now - self._short_since < self._start_seconds:
+            needed = min(needed, self._cores + 1)  # A brief peak would be over before a further import has ended.
+        if needed > self.processes and able >= self.processes:  # The memory of a starting process is not known yet.
+            self.processes = needed
+            self._grown_at = now
 
-    def _affordable_processes(self) -> int:
-        """Returns how many more executors fit into the memory. A job that is not thread-safe always gets a second
-        one, because it would otherwise shut out all other jobs, or they it."""
-        size = max((load.meter.idle_memory for load in self._loads.values()), default=0)
-        available = self._resources.available_memory
-        if available is None or not size:
-            return self.threads
-        is_exclusive = any(profile.company is Company.EXCLUSIVE for profile in self._active.values())
-        least = 1 if is_exclusive and self.processes == 1 else 0
-        return max(least, available // (2 * size))
+    def _process_cap(self, profile: QueueProfile) -> tuple[int, Bottleneck]:
+        """Returns how many executors the pool can afford for this queue, and why no more. A job that is not
+        thread-safe always gets a second one, because it would otherwise shut out all other jobs, or they it."""
+        further = self._resources.available_memory / max(1, 2 * self._process_size + profile.model_memory)
+        bottleneck = Bottleneck.MEMORY
+        connections = max((load.least_connections for load in self._loads.values()), default=0)
+        is_charged = profile.uses_database and connections and not profile.is_exempt
+        if is_charged and self._resources.spare_connections / connections < further:
+            further = self._resources.spare_connections / connections
+            bottleneck = Bottleneck.CONNECTIONS
+        has_exclusive_jobs = any(
+            load.company is Company.EXCLUSIVE or load.is_reserved for load in self._loads.values()
+        )
+        least = 2 if has_exclusive_jobs or profile.company is Company.EXCLUSIVE else 1
+        return max(least, self.processes + int(min(max(0, further), profile.ceiling.total))), bottleneck
 
     def _assign_slots(self, busy: list[QueueProfile], now: float) -> list[QueueState]:
         """Gives each active queue the slots that it can expect, and returns those whose number has changed."""

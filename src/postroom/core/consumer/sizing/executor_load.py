@@ -22,12 +22,18 @@ class ExecutorLoad:
         self.executor = executor
         self.meter = UsageMeter(executor)
         self.slots: dict[str, int] = {}
+        self.is_reserved = False
+        """Whether a job that is not thread-safe needs this executor, because its model is here."""
         self.cpu = 0.0
         self.company: Company | None = None
         """That of its most demanding queue, or None if it is empty."""
         self._companies: Counter[Company] = Counter()
         self._pools = pools
         self._connections = [0] * len(pools)
+        self.kept_connections = [pool.min_size for pool in pools]
+        """How many connections each pool keeps open, whether or not jobs are running."""
+        self.least_connections = sum(max(1, pool.min_size) for pool in pools)
+        """How many another process would keep."""
 
     def update(self, slots: dict[str, int], profile_of: Callable[[str], QueueProfile]) -> None:
         """Charges the executor and the budgets for these slots instead of the previous ones."""
@@ -45,6 +51,16 @@ class ExecutorLoad:
         for index, pool in enumerate(self._pools):
             if _uses(profile, pool):
                 self._connections[index] += slots
+                kept = min(pool.max_idle, self._connections[index])
+                self.kept_connections[index] = max(self.kept_connections[index], kept)
+
+    def has_model(self, profile: QueueProfile) -> bool:
+        """Returns whether the queue's jobs have loaded their model here."""
+        name = profile.queue.name
+        if not profile.model_memory:
+            return False
+        is_in_backlog = name in self.slots and self.executor.workload.done[name] > 0
+        return is_in_backlog or 2 * self.meter.kept_by(name) > profile.model_memory
 
     def room_by_cpu(self, profile: QueueProfile) -> float:
         """Returns how many more jobs of the queue fit before they would wait for the GIL. One always fits alone."""

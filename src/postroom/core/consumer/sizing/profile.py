@@ -28,8 +28,6 @@ BACKLOG_RATE: Final = 50
 """The jobs a second from which a queue counts as having a backlog, even if none waits."""
 BACKLOG_SECONDS: Final = 1.0
 """How long a queue counts as having a backlog after it was last seen with one."""
-DATABASE_REPORT_DELAY: Final = 2.0
-"""The seconds within which an executor reports that a running plain job has used the database."""
 TURN_MEMORY: Final = 5.0
 """The seconds in which the run time that counts against a queue's turn decays by the factor e."""
 
@@ -71,6 +69,8 @@ class QueueProfile:
         self.rule = ConcurrencyLimit(ceiling.total)
         self.cap = (1, Bottleneck.STARTING)
         """The most slots that it could use if it had the worker to itself, and why."""
+        self.process_cap = (1, Bottleneck.STARTING)
+        """The most executors that the pool can afford for it, and why."""
         self.held = 0
         self.active_at = time.monotonic()
         self.passed_over_since = math.inf
@@ -86,12 +86,19 @@ class QueueProfile:
 
         self.has_ended = False
         self.has_connected = False
+        self.has_crashed = False
+        self.has_lock_conflicts = queue.declaration.once
+        """Whether its jobs cannot overlap on SQLite. One that runs ``once`` holds the lock from start to end."""
+        self.observed = 0
+        """How many of its running jobs have run long enough to be evidence."""
+        self.was_observed = False
+        self.model_memory = 0
+        """The bytes that its jobs leave in each process, unless they are few."""
         self.proven_slots = 0.0
         self.child_cores = 0.0
         self.memory = 0.0
         self.most_memory = 0.0
         self._longest = 0.0  # the run time of the oldest running job
-        self._longest_ever = 0.0
         self._recent_time = 0.0
         self._finished_at = 0.0
         self._backlog_at = -math.inf
@@ -113,15 +120,15 @@ class QueueProfile:
     @property
     def has_run_without_database(self) -> bool:
         """Whether no job has used the database, although one has ended, or an executor would have said so by now."""
-        is_watched = not self.is_async and self._longest_ever >= DATABASE_REPORT_DELAY
-        return not self.has_connected and (self.has_ended or is_watched)
+        return not self.has_connected and (self.has_ended or (self.was_observed and not self.is_async))
 
     # Measuring
 
     def measured(self, now: float, interval: float, usage: Usage) -> None:
         """Takes a measurement of the last ``interval`` seconds."""
         self._longest = usage.longest
-        self._longest_ever = max(self._longest_ever, usage.longest)
+        self.observed = usage.observed
+        self.was_observed |= usage.observed > 0
         self.rule.tick(now, time.time(), usage.running)
         # Short jobs do not wait here, because they are sent ahead.
         if (usage.seconds and self.queue.waiting) or self._ended_since_measured >= BACKLOG_RATE * interval:
@@ -146,6 +153,8 @@ class QueueProfile:
         succeeded = isinstance(outcome, Done)
         if isinstance(outcome, Failed) and outcome.kind not in (FailureKind.FAILED, FailureKind.RETRY):
             return
+        if isinstance(outcome, Failed) and self.held > 1 and "database is locked" in outcome.error:
+            self.has_lock_conflicts = True
         jobs = len(outcome.places)
         self.has_ended = True
         self._ended_since_measured += jobs
@@ -210,12 +219,7 @@ class QueueProfile:
 
     def fits(self, claim: Claim) -> bool:
         """Returns whether ``room`` is positive."""
-        for index, charge in enumerate(self.charges):
-            if self._room_in(charge, claim) <= 0:
-                # This budget will probably refuse the next time too, so it is asked first.
-                self.charges.insert(0, self.charges.pop(index))
-                return False
-        return True
+        return all(self._room_in(charge, claim) > 0 for charge in self.charges)
 
     def _room_in(self, charge: Charge, claim: Claim) -> float:
         room = charge.budget.room(charge.cost, claim, self.queue.name)

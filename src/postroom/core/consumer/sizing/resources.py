@@ -1,4 +1,4 @@
-"""The memory and the database connections of a worker, which all its adaptive pools share."""
+"""The memory, threads, open files and database connections of a worker, which all its adaptive pools share."""
 
 import logging
 import math
@@ -16,7 +16,8 @@ from postroom.base.system import container
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.executor.protocol import ConnectionCount, CountConnections
 
-from .profile import Charge, QueueProfile
+from .profile import Charge, Company, QueueProfile
+from .usage import OBSERVATION
 
 log = logging.getLogger("postroom")
 
@@ -31,22 +32,29 @@ COUNT_LIFETIME: Final = 20.0
 
 
 class Resources:
-    """The budgets for memory and connections. ``available_memory`` is the bytes that were free at the latest
-    measurement, or None if the system does not tell."""
+    """``available_memory`` is the bytes that were free at the latest measurement. It is infinite if the system does
+    not tell."""
 
     def __init__(self, flags: PoolFlags) -> None:
         self.cores = flags.cores
         self.max_concurrency = flags.max_concurrency
-        self.available_memory: int | None = None
+        self.available_memory = math.inf
         self._memory = Budget(Bottleneck.MEMORY)
         self._unproven = Budget(Bottleneck.UNPROVEN)
         self._connections = Budget(Bottleneck.CONNECTIONS)
+        self._threads = Budget(Bottleneck.THREADS, budgets.thread_limits(container.max_threads()))
+        self._tasks = Budget(Bottleneck.THREADS, budgets.TASKS)
+        self._files = Budget(Bottleneck.OPEN_FILES)
+        if flags.open_files is not None:
+            self._files.limits = budgets.given_limits(flags.open_files // budgets.FILES_PER_JOB)
         self._flags = flags
         self._database = DatabaseKind.NONE
         self._capacity = math.inf  # the available bytes, plus those that running jobs use
         self._capacities: deque[tuple[float, float]] = deque()  # with the times of their measurements
         self._used_memory: dict[object, float] = {}  # by pool
-        self._asks_server = False
+        self._kept_connections: dict[object, int] = {}  # by pool
+        self._most_kept = math.inf
+        self._count = ConnectionCount(0, 0)  # the latest answer
         self._counter: ExecutorProcess | None = None  # the executor that is asking the server
         self._counted_at = -math.inf
         self._is_logged = False
@@ -55,31 +63,33 @@ class Resources:
         """Sets the budget for the connections to the application's database."""
         if database is self._database and self._flags.connections is None:
             return
-        self._database = database
-        self._asks_server = False
-        if self._flags.connections is not None:
-            self._connections.limits = budgets.given_limits(self._flags.connections)
-            if database is DatabaseKind.NONE:
-                self._database = DatabaseKind.UNBOUND
+        given = self._flags.connections
+        self._database = DatabaseKind.UNBOUND if given and database is DatabaseKind.NONE else database
+        is_guess = database is DatabaseKind.UNBOUND and not given
+        self._connections.bottleneck = Bottleneck.UNBOUND if is_guess else Bottleneck.CONNECTIONS
+        if given or database in (DatabaseKind.OTHER, DatabaseKind.UNBOUND):
+            self._most_kept = given or budgets.ASSUMED_CONNECTIONS
+            self._connections.limits = budgets.given_limits(given or budgets.ASSUMED_CONNECTIONS)
         elif database is DatabaseKind.POSTGRESQL:
             self._connections.limits = budgets.FEW_CONNECTIONS
-            self._asks_server = True
-        elif database in (DatabaseKind.OTHER, DatabaseKind.UNBOUND):
-            self._connections.limits = budgets.ASSUMED_CONNECTIONS
         else:
             self._connections.limits = budgets.UNLIMITED
+
+    def _asks(self, database: DatabaseKind) -> bool:
+        """Returns whether the application has this database, and no flag replaces its answers."""
+        return self._database is database and self._flags.connections is None
 
     def became_ready(self, executor: ExecutorProcess) -> None:
         """Logs what the worker has found, as soon as an executor can ask the database."""
         if self._is_logged:
             return
         self._measure_capacity(time.monotonic())
-        if self._asks_server:
+        if self._asks(DatabaseKind.POSTGRESQL):
             self._ask(executor)
         elif self._flags.connections is not None:
             self._log(f"database connections for {counted(self._flags.connections, 'job')}")
-        elif self._connections.limits is budgets.ASSUMED_CONNECTIONS:
-            self._log(f"a database of unknown size, which about {budgets.ASSUMED_CONNECTIONS.growth} jobs may use")
+        elif self._connections.limits is not budgets.UNLIMITED:
+            self._log(f"a database of unknown size, which up to {budgets.ASSUMED_CONNECTIONS} jobs may use")
         else:
             self._log("no connection limit")
 
@@ -87,7 +97,7 @@ class Resources:
         if self._is_logged:
             return
         self._is_logged = True
-        memory = "unknown memory" if self.available_memory is None else f"{self._capacity / 1e6:,.0f} MB free"
+        memory = "unknown memory" if self._capacity == math.inf else f"{self._capacity / 1e6:,.0f} MB free"
         text = "this worker has %s, %s and %s"
         log.info(text, counted(self.cores, "core"), memory, connections)
 
@@ -104,23 +114,32 @@ class Resources:
         if profile.uses_database:
             is_unlikely = profile.has_run_without_database and self._database is not DatabaseKind.UNBOUND
             charges.append(Charge(self._connections, 1, exempt=1 if is_unlikely else 0))
+        if profile.company < Company.ALONE:
+            charges.append(Charge(self._tasks if profile.is_async else self._threads, 1))
+            charges.append(Charge(self._files, 1))
         if self._capacity == math.inf:
             return charges
         memory = profile.memory
-        if not (profile.has_ended or profile.is_long):
-            memory = max(memory, min(budgets.FIRST_JOB_MEMORY, self._capacity / 10))
+        if not (profile.has_ended or profile.was_observed):
+            memory = max(memory, self.small_memory)
         if memory >= budgets.NEGLIGIBLE_MEMORY:
             # However large a job is, it can run when no other does.
             charges.append(Charge(self._memory, min(memory, self._memory_for_growth)))
         if profile.adapts:
-            charges.append(Charge(self._unproven, 1, exempt=1 + int(profile.proven_slots)))
+            proven = int(profile.proven_slots)
+            if profile.memory < self.small_memory and not profile.has_crashed:
+                proven = max(proven, 2 * profile.observed)
+            charges.append(Charge(self._unproven, 1, exempt=1 + proven))
         return charges
 
     def caps(self, profile: QueueProfile) -> list[tuple[int, Bottleneck]]:
         """Returns the limits that hold for the queue whatever the others do."""
         caps = []
-        if self._database is DatabaseKind.SQLITE and profile.uses_database and self._flags.connections is None:
-            caps.append((1, Bottleneck.SQLITE if profile.has_connected else Bottleneck.STARTING))
+        if self._asks(DatabaseKind.SQLITE) and profile.uses_database:
+            # Writers take turns, but a slow job that does not hold the lock is not waited for.
+            is_unlocked = self._count.free and time.monotonic() - self._counted_at < 2 * FULL_COUNT_INTERVAL
+            slow_jobs = profile.observed if is_unlocked and not profile.has_lock_conflicts else 0
+            caps.append((1 + slow_jobs, Bottleneck.SQLITE if profile.has_connected else Bottleneck.STARTING))
         if self._capacity < math.inf and profile.most_memory >= budgets.NEGLIGIBLE_MEMORY:
             caps.append((max(1, int(self._memory_for_growth / profile.most_memory)), Bottleneck.MEMORY))
         return caps
@@ -128,18 +147,24 @@ class Resources:
     # Memory
 
     @property
+    def small_memory(self) -> float:
+        return min(budgets.SMALL_MEMORY, self._capacity / 10)
+
+    @property
     def _memory_for_growth(self) -> float:
         return self._capacity * budgets.MEMORY_SHARES.growth
 
-    def measure_memory(self, pool: object, used: float) -> None:
-        """Measures the memory that is available to jobs. Those of ``pool`` use so many bytes at present."""
-        self._used_memory[pool] = used
+    def measure(self, pool: object, used_memory: float, kept_connections: int) -> None:
+        """Notes what the executors of ``pool`` use, and measures the memory that is available to jobs."""
+        self._used_memory[pool] = used_memory
+        self._kept_connections[pool] = kept_connections
         self._measure_capacity(time.monotonic())
 
     def _measure_capacity(self, now: float) -> None:
-        self.available_memory = container.available_memory(limit=self._flags.memory)
-        if self.available_memory is None:
+        available = container.available_memory(limit=self._flags.memory)
+        if available is None:
             return
+        self.available_memory = available
         self._capacities.append((now, self.available_memory + sum(self._used_memory.values())))
         while now - self._capacities[0][0] > MEMORY_WINDOW:
             self._capacities.popleft()
@@ -150,22 +175,34 @@ class Resources:
 
     def forget(self, pool: object) -> None:
         self._used_memory.pop(pool, None)
+        self._kept_connections.pop(pool, None)
 
     # Connections
 
-    def count_connections(self, executor: ExecutorProcess) -> None:
-        """Has the executor ask the server for its free connections, if jobs may need more or must use fewer."""
-        if not self._asks_server:
-            return
+    @property
+    def spare_connections(self) -> float:
+        """How many more connections the pools of the worker's processes may keep open."""
+        return self._most_kept - sum(self._kept_connections.values())
+
+    def count_connections(self, executor: ExecutorProcess, busy: list[QueueProfile]) -> None:
+        """Has the executor ask the database, if the ``busy`` queues may need more connections or must use fewer."""
         age = time.monotonic() - self._counted_at
         budget = self._connections
-        if age > COUNT_LIFETIME:
-            budget.limits = budgets.FEW_CONNECTIONS
-        if budget.used >= budget.limits.growth:
-            is_due = age >= FULL_COUNT_INTERVAL
-        else:
-            is_due = budget.used > 0 and age >= COUNT_INTERVAL
-        if is_due:
+        interval = math.inf
+        if self._asks(DatabaseKind.SQLITE):
+            if any(profile.observed and profile.uses_database and profile.adapts for profile in busy):
+                interval = FULL_COUNT_INTERVAL
+        elif self._count.is_pooled:
+            if budget.used_by_long >= budget.limits.growth:
+                interval = OBSERVATION
+            else:
+                budget.limits = budgets.POOLER_CONNECTIONS
+        elif self._asks(DatabaseKind.POSTGRESQL):
+            if age > COUNT_LIFETIME:
+                budget.limits = budgets.FEW_CONNECTIONS
+            if budget.used > 0:
+                interval = FULL_COUNT_INTERVAL if budget.used >= budget.limits.growth else COUNT_INTERVAL
+        if age > interval:
             self._ask(executor)
 
     def _ask(self, executor: ExecutorProcess) -> None:
@@ -176,16 +213,19 @@ class Resources:
     def counted(self, count: ConnectionCount) -> None:
         self._counter = None
         self._counted_at = time.monotonic()
-        if not self._asks_server:
-            return
-        if count.is_pooled:
-            self._asks_server = False
-            self._connections.limits = budgets.POOLER_CONNECTIONS
-            self._log(f"a connection pooler, which about {budgets.POOLER_CONNECTIONS.growth} jobs may use")
+        self._count = count
+        if not self._asks(DatabaseKind.POSTGRESQL):
             return
         budget = self._connections
+        if count.is_pooled:
+            budget.limits = budgets.pooler_limits(round(budget.used_by_long) if count.limit else 0, count.busy)
+            self._log(f"a connection pooler, which about {budgets.POOLER_CONNECTIONS.long} jobs may use")
+            return
         budget.limits = budgets.server_limits(round(budget.used), round(budget.used_by_long), count.limit, count.free)
         if count.limit:
+            share = budgets.CONNECTION_SHARES.first * count.limit
+            of_others = count.limit - count.free - sum(self._kept_connections.values())
+            self._most_kept = share - max(0, of_others)
             self._log(f"{count.free} free connections of PostgreSQL's {count.limit}")
         else:
             self._log("no answer from PostgreSQL yet")

@@ -14,6 +14,8 @@ from postroom.core.consumer.workload import Busy
 
 MAX_SAMPLES: Final = 8
 """How many threads of a queue are measured at a time. They stand for the others."""
+OBSERVATION: Final = 2.0
+"""The run time after which a job is evidence of what it needs. Its executor has reported its database use by then."""
 ASSUMED_CPU: Final = 0.1
 """The share of a core that a plain job is assumed to use until it is measured, or if it cannot be."""
 SATURATED: Final = 0.8
@@ -30,6 +32,8 @@ class Usage(Struct):
     """What the ``running`` events of a queue have used since the previous measurement."""
 
     running: int = 0
+    observed: int = 0
+    """How many of them have run for ``OBSERVATION``."""
     longest: float = 0.0
     """The run time of the oldest one, in seconds."""
     elapsed: float = 0.0
@@ -58,20 +62,29 @@ class _Sample(Struct):
 
 
 class UsageMeter:
-    """Create it when the executor is ready. ``idle_memory`` is its size at that time, and ``used_memory`` what its
-    running events and their children had added at the latest measurement. Both are in bytes."""
+    """Create it when the executor is ready. At the latest measurement, it had a ``size``, and its running events and
+    their children had added ``used_memory``. Both are in bytes."""
 
     def __init__(self, executor: ExecutorProcess) -> None:
-        self.idle_memory = process_usage.resident(executor.pid) or 0
+        self.size = process_usage.resident(executor.pid) or 0
         self.used_memory = 0.0
         self._executor = executor
         self._children = process_usage.ChildrenMeter(executor.pid)
         self._measured_at = time.monotonic()
         self._times: dict[tuple[int, str], ThreadTimes | None] = {}  # by thread and queue
         self._load = 0.0  # the share of a core that the threads have wanted recently
-        self._size = self.idle_memory
         self._peak = process_usage.peak_resident(executor.pid) or 0
         self._baselines: dict[str, int] = {}  # the executor's smallest size since before each queue began to run
+        self._kept: dict[str, range] = {}  # the sizes between which it has grown during a queue's finished events
+
+    def kept_by(self, queue: str) -> int:
+        """Returns the bytes that the queue's events have left in the executor, such as a model."""
+        return len(self._kept.get(queue, ()))
+
+    @property
+    def resting_size(self) -> int:
+        """The executor's size without its running events, and without the most that one queue has left there."""
+        return min(self._baselines.values(), default=self.size) - max(map(len, self._kept.values()), default=0)
 
     def measure(self, usages: defaultdict[str, Usage]) -> None:
         """Adds what this executor's events have used to the ``usages`` of their queues."""
@@ -83,6 +96,7 @@ class UsageMeter:
             running[busy.queue.name].append(busy)
         for name, events in running.items():
             usages[name].running += len(events)
+            usages[name].observed += sum(busy.seconds >= OBSERVATION for busy in events)
             usages[name].longest = max(usages[name].longest, *(busy.seconds for busy in events))
         samples, child_memory = self._sample(running, interval)
         self._add_cpu(samples, interval, usages)
@@ -155,13 +169,18 @@ class UsageMeter:
         self, running: dict[str, list[Busy]], child_memory: dict[str, float], usages: defaultdict[str, Usage]
     ) -> None:
         """Charges each queue with what the executor has grown by while that queue has been running."""
-        previous_size = self._size
+        previous_size = self.size
         previous_peak = self._peak
-        self._size = process_usage.resident(self._executor.pid) or 0
+        self.size = process_usage.resident(self._executor.pid) or 0
         self._peak = process_usage.peak_resident(self._executor.pid) or 0
-        largest = self._peak if self._peak > previous_peak else self._size
-        self._baselines = {name: min(self._baselines.get(name, previous_size), self._size) for name in running}
-        self.used_memory = self._size - min(self._baselines.values(), default=self._size)
+        largest = self._peak if self._peak > previous_peak else self.size
+        for name in self._baselines.keys() - running.keys():
+            if self.size - self._baselines[name] > self.kept_by(name):
+                self._kept[name] = range(self._baselines[name], self.size)
+        if self.size < previous_size:
+            self._kept = {name: range(kept.start, min(kept.stop, self.size)) for name, kept in self._kept.items()}
+        self._baselines = {name: min(self._baselines.get(name, previous_size), self.size) for name in running}
+        self.used_memory = self.size - min(self._baselines.values(), default=self.size)
         total = sum(map(len, running.values()))
         for name, events in running.items():
             usage = usages[name]
