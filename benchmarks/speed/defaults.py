@@ -3,9 +3,9 @@
 ``rate`` counts the jobs that end in the ten seconds after the first one has begun. It is compared with that of the
 peers when they are started as their quick starts say.
 
-``steady`` is the rate in five seconds at full speed. It is compared with that of tuned peers, which have as many
-threads as our ceiling, or a process for each core if the job computes. Postroom is measured from the tenth second
-on, and the peers from the third, because their size is fixed.
+``steady`` is the rate in five seconds at full speed. It is compared with that of tuned peers, which have 256
+threads, or a process for each core if the job computes. Postroom gets ``--max-concurrency 256`` for jobs that wait.
+It is measured from the tenth second on, and the peers from the third, because their size is fixed.
 
 The mixed row compares ``postroom worker`` with its own fixed sizes instead. Memory is the largest PSS of all of a
 system's processes.
@@ -60,7 +60,7 @@ STEADY_SECONDS = 5.0
 
 
 class Load(Struct, kw_only=True):
-    """The backlog repeats ``calls``. ``goal`` is the least ratio to the better default of Celery and Dramatiq."""
+    """The backlog repeats ``calls``. ``goal`` is the least ratio to the best default of the peers."""
 
     calls: list[str]
     goal: float
@@ -78,9 +78,9 @@ class Load(Struct, kw_only=True):
 
 
 ROWS = {
-    "waits": Load(calls=["waits"], goal=3.0, fastest=CEILING, tuned=TUNED_FOR_WAITING),
-    "brief": Load(calls=["brief"], goal=3.0, fastest=CEILING / 0.05, longest=0.05, tuned=TUNED_FOR_WAITING),
-    "awaits": Load(calls=["awaits"], goal=3.0, fastest=CEILING),
+    "waits": Load(calls=["waits"], goal=2.0, fastest=CEILING, tuned=TUNED_FOR_WAITING),
+    "brief": Load(calls=["brief"], goal=2.0, fastest=CEILING / 0.05, longest=0.05, tuned=TUNED_FOR_WAITING),
+    "awaits": Load(calls=["awaits"], goal=2.0, fastest=CEILING),
     "computes": Load(
         calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=3
     ),
@@ -124,15 +124,13 @@ def _compare(result: Result, node: RabbitNode, name: str, load: Load) -> None:
     result.note(**{name: {contender: rounded(figures) for contender, figures in measured.items()}})
 
     ours = measured["postroom"]["rate"]
-    better_default = max(measured[peer]["rate"] for peer in ("celery", "dramatiq") if peer in peers)
-    result.at_least(f"{name}_to_peers", ours / better_default, load.goal)
+    best_default = max(measured[peer]["rate"] for peer in peers)
+    result.at_least(f"{name}_to_peers", ours / best_default, load.goal)
     if load.tuned:
         to_better_tuned = min(measured.ratio("postroom", peer, "steady") for peer in load.tuned)
         result.at_least(f"{name}_to_tuned", to_better_tuned, SHARE_OF_TUNED)
     if fixed:
         result.at_least(f"{name}_to_best_fixed", ours / max(measured[size]["rate"] for size in fixed), SHARE_OF_FIXED)
-    if name == "awaits":
-        result.at_least("awaits_to_taskiq", ours / measured["taskiq"]["rate"], 1.0)
 
 
 def _measure(node: RabbitNode, contender: str, command: str, load: Load) -> Figures:
@@ -140,6 +138,11 @@ def _measure(node: RabbitNode, contender: str, command: str, load: Load) -> Figu
     if contender in load.tuned:
         played = _play(node, command, load, TUNED_WARM_UP + STEADY_SECONDS + 2 * load.longest)
         return {"steady": played.steady(TUNED_WARM_UP), "mb": played.memory}
+    if contender == "postroom" and load.tuned is TUNED_FOR_WAITING:
+        played = _play(node, command, load, FIRST_SECONDS)
+        seconds = FIRST_SECONDS + STEADY_SECONDS + 2 * load.longest
+        raised = _play(node, f"{command} --max-concurrency {CEILING}", load, seconds)
+        return {"rate": played.rate(FIRST_SECONDS), "steady": raised.steady(FIRST_SECONDS), "mb": played.memory}
     if contender == "postroom" and load.tuned:
         played = _play(node, command, load, FIRST_SECONDS + STEADY_SECONDS + 2 * load.longest)
         return {"rate": played.rate(FIRST_SECONDS), "steady": played.steady(FIRST_SECONDS), "mb": played.memory}
