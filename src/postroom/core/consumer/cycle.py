@@ -88,7 +88,7 @@ class Cycle:
     # 2. Admit
 
     def admit(self, event: InFlightEvent) -> None:
-        """Has an event whose turn has come wait for an executor, unless it must not run now. A redelivered event that
+        """Queues an event whose turn has come for an executor, unless it must not run now. A redelivered event that
         is still running here goes on running."""
         self.turns += 1
         delivery = event.delivery
@@ -150,8 +150,9 @@ class Cycle:
         for queue in queues:
             for event, delay in queue.gate.take_postponed():
                 self._settlement.postpone(event, delay)
-        for feed in dict.fromkeys(queue.feed for queue in queues):  # The queues of a pool share one.
-            feed()
+        for pool in dict.fromkeys(queue.pool for queue in queues):
+            if pool is not None:
+                pool.feed()
 
     def dispatch(
         self, queue: QueueState, events: list[InFlightEvent], executor: ExecutorProcess, work: Work, not_sent: NotSent
@@ -168,13 +169,12 @@ class Cycle:
         """Takes the outcome that an executor has reported for these events of the queue.
 
         The ``Settlement`` acknowledges a success. After a failure it has the broker store a retry or a dead letter,
-        as ``policy.verdict`` decides. Then it tells the gate, which admits the next event of the key. The run time
-        goes into the queue's prefetch, so the broker delivers about a second of further work, and the cycle begins
-        again.
+        as ``policy.verdict`` decides. Then it tells the gate, which admits the next event of the key. The pool adapts
+        the queue's prefetch to the run time, so the broker delivers about a second of further work, and the cycle
+        begins again.
         """
         self._holds.begin(queue, events, outcome)
         self._settlement.settle(events, outcome)
-        queue.timing.add(outcome.seconds, len(outcome.places))
 
 
 def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:

@@ -222,7 +222,7 @@ class ExecutorPool:
         self.serving = True
         self._dispatcher = self._dispatcher_for(self.declarations)
         for queue in self.served:
-            queue.attach(self.feed, self._quarantine.arrived)
+            queue.attach(self)
             # A queue that has just moved here stays subscribed: on RabbitMQ, returned events would lose their order.
             if not self._accepts_events and queue.former is None:
                 self._deliveries.unsubscribe(queue)
@@ -313,6 +313,7 @@ class ExecutorPool:
         queue = self._deliveries.queues[outcome.queue]
         executor.workload.memory = max(executor.workload.memory, outcome.memory)
         self._cycle.settle(queue, executor.workload.take(outcome.places), outcome)
+        queue.timing.add(outcome.seconds, len(outcome.places))
         executor.workload.done[outcome.queue] += len(outcome.places)
         self._dispatcher.ran(queue, outcome.seconds)
         self._size.finished(queue, outcome)
@@ -416,11 +417,15 @@ class ExecutorPool:
         if "check" not in self._timers and self._size.needs_checks:
             self._check_soon()
 
+    def isolate(self, suspect: InFlightEvent) -> bool:
+        self._quarantine.arrived(suspect)
+        return True
+
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
         """Starts the waiting events of each of these queues that has moved to another pool. The events that have just
         ended here may have counted against that queue's limits or its concurrency."""
         for queue in queues:
-            if queue.feed != self.feed:
+            if queue.pool is not self:
                 queue.feed()
 
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None:

@@ -115,8 +115,14 @@ class InlineConsumer:
         new = [queue for queue in self.deliveries.queues.values() if not queue.is_subscribed]
         DeclaredSize(1, is_worker=True).serve(new, [])
         for queue in new:
-            queue.attach(self._changed.set)
+            queue.attach(self)
             self.deliveries.subscribe(queue, 1)
+
+    def feed(self) -> None:
+        self._changed.set()
+
+    def isolate(self, suspect: InFlightEvent) -> bool:
+        return False
 
     async def _next(self) -> Callback | None:
         """Settles finished events, then waits for and returns the next function to call on the handlers' thread: a
@@ -157,8 +163,7 @@ class InlineConsumer:
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
         for events, outcome, _ in outcomes:
-            self.deliveries.holds.begin(self.deliveries.queues[outcome.queue], events, outcome)
-            self.settlement.settle(events, outcome)
+            self.deliveries.cycle.settle(self.deliveries.queues[outcome.queue], events, outcome)
 
     async def _finish(self) -> None:
         for queue in self.deliveries.queues.values():

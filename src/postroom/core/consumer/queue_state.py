@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import Struct
 
@@ -36,6 +36,16 @@ class Subscription(Struct, kw_only=True):
     unserved_since: float  # the monotonic time at which it last had executors
 
 
+class ServingPool(Protocol):
+    """What runs a queue's events: an ``ExecutorPool``, which a reload replaces, or an ``InlineConsumer``."""
+
+    def feed(self) -> None:
+        """Starts the waiting events for which there is room."""
+
+    def isolate(self, suspect: InFlightEvent) -> bool:
+        """Takes over a suspect to run it alone. Returns False if there is no separate process for that."""
+
+
 class QueueState:
     """The local state of one queue. It outlives executors: a reload replaces only ``declaration``. The consumer
     ``origin`` has served it from the monotonic time ``since``. It gets its gate from ``gate_for``, and its recovery
@@ -60,20 +70,26 @@ class QueueState:
         self.capacity = Capacity()
         self.active_since = since  # when it was last added to ``active``
         self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
-        self.feed: Callable[[], None] = lambda: None
-        self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
+        self.pool: ServingPool | None = None
         self.cannot_start = ""  # why no executor can start, as last logged
         self.failures = Failures(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self.gate = gate_for(self)
         self.recovery = recovery_for(self)
 
-    def attach(self, feed: Callable[[], None], run_alone: Callable[[InFlightEvent], None] | None = None) -> None:
-        """Sets the callbacks that run the queue's events, which change at a reload. ``feed`` starts waiting events.
-        ``run_alone`` receives suspects; without it they run like any other event."""
-        self.feed, self.run_alone = feed, run_alone or self._run_normally
+    def attach(self, pool: ServingPool) -> None:
+        """Makes ``pool`` run the queue's events from now on."""
+        self.pool = pool
 
-    def _run_normally(self, suspect: InFlightEvent) -> None:
+    def feed(self) -> None:
+        """Starts the waiting events for which the queue's pool has room."""
+        if self.pool is not None:
+            self.pool.feed()
+
+    def run_alone(self, suspect: InFlightEvent) -> None:
+        """Passes a suspect to the queue's pool. If that cannot isolate it, it runs like any other event."""
+        if self.pool is not None and self.pool.isolate(suspect):
+            return
         self.suspects.forget(suspect)
         self.add(suspect)
         self.feed()
