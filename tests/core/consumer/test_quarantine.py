@@ -33,10 +33,10 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
 
         async def arrive(name):
             pool = SimpleNamespace(stopping=False)
-            quarantine = Quarantine(pool, executors, deliveries)
-            quarantine.executor = SimpleNamespace(
-                accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True
-            )
+            quarantine = Quarantine(pool, [], executors, deliveries)
+            quarantine.executors = [
+                SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
+            ]
             message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
             quarantine.arrived(in_flight.arrived(Delivery(name, message, 0, 1)))
 
@@ -60,10 +60,10 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         in_flight = InFlight()
         settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
         deliveries = SimpleNamespace(queues={"one": queue}, active=queue.active, settlement=settlement)
-        quarantine = Quarantine(SimpleNamespace(stopping=False), SimpleNamespace(all=[]), deliveries)
-        quarantine.executor = SimpleNamespace(
-            accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True
-        )
+        quarantine = Quarantine(SimpleNamespace(stopping=False), [], SimpleNamespace(all=[]), deliveries)
+        quarantine.executors = [
+            SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
+        ]
         event = in_flight.arrived(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.arrived(event)
         settlement.cancelled(event, Cancelled(0.0, bury=False))

@@ -8,6 +8,8 @@ from msgspec import Struct
 
 E = TypeVar("E", bound=Hashable)
 
+MAX_SUSPECTS_AT_ONCE: Final = 8
+
 
 class ExitKind(Enum):
     """The ways in which an executor can end while it runs an event."""
@@ -96,6 +98,18 @@ def blame(
         middle = len(batch) // 2
         return [], [batch[:middle], batch[middle:]]
     return [], [list(slot) for slot in running]
+
+
+class Crash(Struct, frozen=True, eq=False):
+    """One death of an executor, after which so many ``suspects``, or batches of them, must run again alone."""
+
+    suspects: int
+
+    @property
+    def at_once(self) -> int:
+        """How many of the suspects may run at a time, each in its own executor. It is only half of them, because
+        together they may have exhausted the memory."""
+        return min(MAX_SUSPECTS_AT_ONCE, (self.suspects + 1) // 2)
 
 
 def signal_name(number: int) -> str:

@@ -141,9 +141,9 @@ class Deliveries:
         wanted, had = queue.wanted(), queue.subscription.prefetch
         gate = queue.gate
         demand = gate.wanted_demand()
-        needed = (
-            queue.capacity.slots + len(queue.recovery.undecided) + queue.capacity.with_old_code
-        )  # or a slot would stay idle
+        # With a lower prefetch than this, a slot would stay idle.
+        needed = queue.capacity.slots + queue.capacity.with_old_code
+        needed += len(queue.recovery.undecided) + queue.held_suspects
         exact = gate.needs_exact_prefetch or had < min(wanted, needed)
         is_worth_it = not queue.is_subscribed or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had)
         if not is_worth_it and (demand is None or not gate.must_announce(demand)):

@@ -52,7 +52,7 @@ log = logging.getLogger("postroom")
 
 
 class ExecutorPool:
-    """The executors for a group of queues, plus a quarantine executor while there are suspects.
+    """The executors for a group of queues, plus those of its quarantine while there are suspects.
 
     ``start`` starts the executors, and ``serve`` begins to take events. ``starts`` follows the starts of their
     handlers. If only some handlers cannot start, the pool passes their queues and errors to ``split``, and continues
@@ -81,8 +81,8 @@ class ExecutorPool:
         self._settlement = deliveries.settlement
         self._limits = TimeLimits(executors.kill_after, deliveries.log)
         self._log = deliveries.log
-        self._quarantine = Quarantine(self, executors, deliveries)
         self._members: list[ExecutorProcess] = []
+        self._quarantine = Quarantine(self, self._members, executors, deliveries)
         self._separation = Separation(self, self._members, deliveries.queues)
         self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
         self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # A value waits for the exit of its key.
@@ -111,6 +111,10 @@ class ExecutorPool:
     def processes(self) -> int:
         """How many executors the pool should have now."""
         return self._size.processes
+
+    @property
+    def size(self) -> PoolSize:
+        return self._size
 
     @property
     def is_adaptive(self) -> bool:
@@ -165,6 +169,8 @@ class ExecutorPool:
         template = None if imports_again else self._template
         executor = self._executors.start(template, is_quarantine=is_quarantine, queues=queues)
         taken = {member.index for member in self._members if member not in self._retiring}
+        if is_quarantine:
+            taken.update(other.index for other in self._quarantine.executors)
         executor.index = next(index for index in count() if index not in taken)
         executor.listen(self._received, self._died, self.feed)
         return executor
@@ -247,9 +253,7 @@ class ExecutorPool:
         return self._all_executors()
 
     def _all_executors(self) -> list[ExecutorProcess]:
-        if self._quarantine.executor is None:
-            return [*self._members]
-        return [*self._members, self._quarantine.executor]
+        return [*self._members, *self._quarantine.executors]
 
     # Messages from its executors
 
@@ -406,20 +410,28 @@ class ExecutorPool:
         serving."""
         if not self.serving:
             return
+        if self._quarantine.is_in_use:  # Suspects are older than the other events, so they get a free slot first.
+            self._quarantine.feed()
         self._dispatcher.feed()
         for executor in self._members:
             executor.flush()
         for queue in list(self._deliveries.yielded):
             if self.serves(queue) and not self._dispatcher.is_full_for(queue):
                 self._deliveries.take_again(queue)
-        if self._quarantine.executor is not None or self._deliveries.active.with_suspects():
-            self._quarantine.feed()
         if "check" not in self._timers and self._size.needs_checks:
             self._check_soon()
 
     def isolate(self, suspect: InFlightEvent) -> bool:
         self._quarantine.arrived(suspect)
         return True
+
+    def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
+        return self._quarantine.running(queue)
+
+    def room_beside_suspects(self, queue: QueueState, most: int) -> int:
+        if not self._quarantine.executors:
+            return most
+        return self._quarantine.slots().room_for_new_events(queue, most)
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
         """Starts the waiting events of each of these queues that has moved to another pool. The events that have just
@@ -536,7 +548,8 @@ class ExecutorPool:
         queues_to_feed = self._quarantine.died(executor, cause)
         if not self.stopping:
             self._replace(executor, cause, was_unused)
-        for queue in queues_to_feed:
+        for queue in dict.fromkeys(queues_to_feed):
+            self._deliveries.adapt(queue)
             queue.feed()
         self._feed_elsewhere(held_queues)
 

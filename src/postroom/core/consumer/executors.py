@@ -86,6 +86,7 @@ class Executors:
         self._start = start
         self.grace = grace
         self.kill_after = kill_after
+        self.memory_limit = start.pool.memory
         self._loop = loop
         self._processes: list[ExecutorProcess] = []
         self.on_update = on_update

@@ -20,6 +20,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.blame import Crash
 from postroom.base.policy.key_rules import UniqueKey
 from postroom.base.policy.verdict import Ack, Reschedule, Verdict
 from postroom.base.wire import headers as h
@@ -72,6 +73,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     is_start_recorded: bool = False  # the broker may have recorded its start
     is_outcome_stale: bool = False  # its run began before the database was rewound, so the outcome does not count
     cut_off_after: float | None = None  # its run time when a shutdown interrupted it
+    crash: Crash | None = None  # set while it is a suspect because its executor died in this consumer
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
 
 

@@ -124,6 +124,12 @@ class InlineConsumer:
     def isolate(self, suspect: InFlightEvent) -> bool:
         return False
 
+    def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
+        return []
+
+    def room_beside_suspects(self, queue: QueueState, most: int) -> int:
+        return most
+
     async def _next(self) -> Callback | None:
         """Settles finished events, then waits for and returns the next function to call on the handlers' thread: a
         burial hook, or the run of an event or batch. Returns None once the shutdown is complete."""

@@ -7,6 +7,10 @@ An event becomes such a *suspect* in two ways:
 - The event was redelivered twice because its consumer died, or it has killed an executor before. Then a header
   *marks* it.
 
+The suspects of a dead executor run side by side, each in its own process, so an innocent one is not interrupted
+again. Meanwhile the pool goes on with new events. When a suspect repeats the crash, those of other queues return to
+the pool. Those of its own queue stay, because bad input often comes in series.
+
 Just before a marked event starts, the broker records the start. If the event is then redelivered, that counts as a
 crash. A redelivery alone proves nothing: lost connections and cancelled subscriptions also return unstarted events.
 
@@ -16,12 +20,14 @@ event, and starts it only after it has rescheduled the others with a short delay
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
-from postroom.base.policy.blame import ExitCause, ExitKind, blame
+from postroom.base.policy.blame import Crash, ExitCause, ExitKind, blame
+from postroom.base.system import container, process_usage
 from postroom.core.history.attempt import CUT_OFF
 
 from .deliveries import Deliveries
@@ -29,11 +35,13 @@ from .executor_process import ExecutorProcess
 from .executors import Executors
 from .in_flight import InFlightEvent, InFlightState
 from .queue_state import QueueState
+from .sizing.size import PoolSize
+from .suspect_slots import SuspectSlots
 from .timers import Timers
 
-IDLE_TIMEOUT: Final = 30.0  # seconds that the quarantine executor waits for another suspect
+IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
 MAX_POSTPONE: Final = 2.0  # seconds by which a marked event is delayed if the quarantine is busy
-LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether a queue's limits let a suspect run
+LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether the limits and the memory let a suspect run
 
 
 class Pool(Protocol):
@@ -41,16 +49,22 @@ class Pool(Protocol):
 
     stopping: bool
 
+    @property
+    def size(self) -> PoolSize: ...
     def serves(self, queue: QueueState) -> bool: ...
     def start_one(self, is_quarantine: bool) -> ExecutorProcess: ...
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
 
 
 class Quarantine:
-    """Runs a pool's suspects one at a time, in a separate ``executor`` that exists only while there are suspects."""
+    """Runs a pool's suspects in separate ``executors``, which run one at a time and exist only while there are
+    suspects. ``members`` is the pool's own list of its other executors."""
 
-    def __init__(self, pool: Pool, executors: Executors, deliveries: Deliveries) -> None:
-        self.executor: ExecutorProcess | None = None
+    def __init__(
+        self, pool: Pool, members: list[ExecutorProcess], executors: Executors, deliveries: Deliveries
+    ) -> None:
+        self.executors: list[ExecutorProcess] = []
+        self._members = members
         self._pool = pool
         self._executors = executors
         self._deliveries = deliveries
@@ -65,7 +79,7 @@ class Quarantine:
         """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
         requeues the rest locally. Returns the queues to feed."""
         if executor.is_quarantine:
-            self.executor = None
+            self.executors.remove(executor)
         workload = executor.workload
         running = workload.running()
         run_times = {busy.event: busy.seconds for busy in workload.busy()}
@@ -93,7 +107,15 @@ class Quarantine:
             self._settlement.cut_short(unblamed, reason, run_times.get(slot[0]))
 
         queues_to_feed: list[QueueState] = []
+        repeated_crash = None
+        if executor.is_quarantine and (guilty or groups):
+            culprit = running[0][0]
+            repeated_crash = culprit.crash
+            queues_to_feed += self._release_bystanders(culprit)
+        crash = repeated_crash or Crash(suspects=len(groups))
         for group in reversed(groups):
+            for event in group:
+                event.crash = crash
             queues_to_feed += self._settlement.wait_again(group, alone=True)
         handled = {*guilty, *chain.from_iterable(groups)}
         remaining = [
@@ -103,6 +125,21 @@ class Quarantine:
         ]
         return queues_to_feed + self._settlement.wait_again(remaining, executor.is_quarantine)
 
+    def _release_bystanders(self, culprit: InFlightEvent) -> list[QueueState]:
+        """Returns the waiting suspects of the culprit's crash to the pool, except those of its own queue. Returns the
+        queues to feed."""
+        if culprit.crash is None:
+            return []
+        bystanders = []
+        for queue in self._with_suspects():
+            if queue.name == culprit.delivery.queue:
+                continue
+            for event in queue.suspects.withdraw(lambda suspect: suspect.crash is culprit.crash):
+                queue.suspects.forget(event)
+                event.crash = None
+                bystanders.append(event)
+        return self._settlement.wait_again(bystanders)
+
     def _isolates_suspects(self, event: InFlightEvent) -> bool:
         return self._deliveries.queues[event.delivery.queue].recovery.isolates_suspects
 
@@ -110,6 +147,7 @@ class Quarantine:
         """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
         lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
         queue = self._deliveries.queues[event.delivery.queue]
+        event.crash = None
         if self._is_free():
             queue.expect_suspect()
             # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
@@ -125,8 +163,8 @@ class Quarantine:
             self._settlement.mark_suspect(event, delay)
 
     def _is_free(self) -> bool:
-        """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
-        if self.executor is None or not self.executor.accepts_events:
+        """Returns whether an executor is ready, and this consumer holds no other suspect of any queue."""
+        if not self._idle_executors():
             return False
         if self._deliveries.active.with_suspects():
             return False
@@ -144,21 +182,61 @@ class Quarantine:
 
     # Running them
 
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self.executors or self._deliveries.active.with_suspects())
+
+    def running(self, queue: QueueState) -> list[InFlightEvent]:
+        """Returns the queue's events that the quarantine's executors hold."""
+        events: list[InFlightEvent] = []
+        for executor in self.executors:
+            if queue.name in executor.workload.slots:
+                events += executor.workload.events.values()
+        return events
+
+    def slots(self) -> SuspectSlots:
+        """Counts the suspects of crashes. A marked event takes no slot, because it must not wait in this consumer."""
+        running: Counter[str] = Counter()
+        waiting: Counter[str] = Counter()
+        at_once = 1
+        started = [list(executor.workload.events.values()) for executor in self.executors]
+        unstarted = [group for queue in self._with_suspects() for group in queue.suspects.groups]
+        for counts, groups in ((running, started), (waiting, unstarted)):
+            for group in groups:
+                if group and group[0].crash is not None:
+                    counts[group[0].delivery.queue] += 1
+                    at_once = max(at_once, group[0].crash.at_once)
+        queues = self._deliveries.queues
+        return SuspectSlots(self._pool.size, self._members, queues, running=running, waiting=waiting, at_once=at_once)
+
     def feed(self) -> None:
-        """Starts the next group of suspects that its queue's limits allow, if the quarantine executor is idle. Starts
-        that executor on demand, and schedules its end if no suspect can run."""
-        queues = [queue for queue in self._with_suspects() if queue.suspects.groups]
-        queue = next(filter(self._has_room, queues), None)
-        if queue is not None:
+        """Starts the suspects that the limits allow in idle executors. Starts executors on demand, and ends those
+        that are no longer needed."""
+        while not self._is_recording and (queue := self._next_queue()) is not None:
+            idle = self._idle_executors()
+            if not idle:
+                self._grow()
+                break
+            self._start_next(queue, idle[0])
+        if any(queue.suspects.groups for queue in self._with_suspects()):
             self.open()
-        elif queues:
             self._timers.at("limits", LIMITS_INTERVAL, self.feed)
-        executor = self.executor
-        if executor is None or not executor.accepts_events or executor.workload.events or self._is_recording:
-            return
-        if queue is None:
+        elif idle := self._idle_executors():
+            for executor in idle[1:]:
+                executor.end()
             self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
-            return
+
+    def _next_queue(self) -> QueueState | None:
+        """Returns the queue whose next suspect should start now. Queues take turns, and one with few suspects goes
+        first: a rare job is a likelier culprit than one of many."""
+        queues = [queue for queue in self._with_suspects() if queue.suspects.groups]
+        if not queues:
+            return None
+        slots = self.slots()
+        queues.sort(key=lambda queue: (slots.running[queue.name], slots.waiting[queue.name]))
+        return next((queue for queue in queues if self._has_room(queue, slots)), None)
+
+    def _start_next(self, queue: QueueState, executor: ExecutorProcess) -> None:
         suspect = queue.suspects.groups[0][0]
         if suspect is self._unrecorded:
             self._is_recording = True
@@ -180,24 +258,48 @@ class Quarantine:
             self._unrecorded = None
         self.feed()
 
-    def _has_room(self, queue: QueueState) -> bool:
-        """Returns whether the queue's limits let its next suspect run."""
-        return queue.gate.has_room_for(queue.suspects.groups[0], self._executors.events(queue.name))
+    def _has_room(self, queue: QueueState, slots: SuspectSlots) -> bool:
+        """Returns whether the queue's concurrency and limits let its next suspect run."""
+        group = queue.suspects.groups[0]
+        if group[0].crash is not None and not slots.has_room_for_suspect(queue):
+            return False
+        return queue.gate.has_room_for(group, self._executors.events(queue.name))
+
+    # Their executors
+
+    def _idle_executors(self) -> list[ExecutorProcess]:
+        return [executor for executor in self.executors if executor.accepts_events and not executor.workload.events]
 
     def open(self) -> None:
-        """Starts the quarantine executor, unless it exists or awaits a restart, or the pool is stopping."""
-        if self.executor is None and "open" not in self._timers and not self._pool.stopping:
-            self.executor = self._pool.start_one(is_quarantine=True)
+        """Starts the first executor, unless it exists or awaits a restart, or the pool is stopping."""
+        if not self.executors and "open" not in self._timers and not self._pool.stopping:
+            self.executors.append(self._pool.start_one(is_quarantine=True))
+
+    def _grow(self) -> None:
+        """Starts one more executor if all are still busy after a moment, in which their suspects allocate memory."""
+        if self._are_all_busy():
+            self._timers.at("grow", LIMITS_INTERVAL, self._add_executor)
+
+    def _are_all_busy(self) -> bool:
+        return bool(self.executors) and all(executor.workload.events for executor in self.executors)
+
+    def _add_executor(self) -> None:
+        if "open" in self._timers or not self._are_all_busy() or self._next_queue() is None:
+            return
+        largest = max(process_usage.resident(executor.pid) or 0 for executor in self.executors)
+        available = container.available_memory(limit=self._executors.memory_limit)
+        if available is None or available >= 2 * largest:
+            self.executors.append(self._pool.start_one(is_quarantine=True))
 
     def reopen(self, delay: float) -> None:
-        """Restarts the quarantine executor after ``delay`` seconds, if suspects are waiting."""
+        """Replaces a dead executor after ``delay`` seconds, if suspects are waiting."""
         if any(queue.suspects.groups for queue in self._with_suspects()):
             self._timers.at("open", delay, self.feed)
 
     def _dismiss(self) -> None:
-        expects_suspect = any(queue.suspects.is_expected for queue in self._with_suspects())
-        if self.executor is not None and not self.executor.workload.events and not expects_suspect:
-            self.executor.end()
+        if not self._with_suspects():
+            for executor in self._idle_executors():
+                executor.end()
 
 
 def _cause_for(event: InFlightEvent, executor: ExecutorProcess, cause: ExitCause) -> ExitCause:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -44,6 +45,12 @@ class ServingPool(Protocol):
 
     def isolate(self, suspect: InFlightEvent) -> bool:
         """Takes over a suspect to run it alone. Returns False if there is no separate process for that."""
+
+    def running_suspects(self, queue: "QueueState") -> list[InFlightEvent]:
+        """Returns the queue's events that run in isolation."""
+
+    def room_beside_suspects(self, queue: "QueueState", most: int) -> int:
+        """Returns how many of ``most`` events of the queue may start in the slots that suspects leave."""
 
 
 class QueueState:
@@ -163,7 +170,21 @@ class QueueState:
         events = self.waiting.take_beyond(most)
         return self.gate.withdraw(events, set(events).__contains__)
 
+    def room_beside_suspects(self, most: int) -> int:
+        """Returns how many of ``most`` waiting events may start in the slots that suspects leave."""
+        return most if self.pool is None else self.pool.room_beside_suspects(self, most)
+
     # Prefetch
+
+    @property
+    def held_suspects(self) -> int:
+        """How many events wait or run in isolation after a crash. The prefetch grows by as many."""
+        if self.pool is None:
+            return 0
+        running = self.pool.running_suspects(self)
+        if not running and not self.suspects.groups:
+            return 0
+        return sum(event.crash is not None for event in chain(running, *self.suspects.groups))
 
     def room(self, load: int, slots: int) -> int:
         """Returns how many more events to send to an executor that holds ``load`` events of this queue, and runs
@@ -193,4 +214,8 @@ class QueueState:
         else:
             wanted = self.declaration.prefetch + self.gate.room_for_retries()
         wanted += self.capacity.with_old_code
-        return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.suspects.are_recent else wanted
+        if self.suspects.are_recent:
+            wanted = min(wanted, MAX_PREFETCH_WITH_SUSPECTS)
+        if self.declaration.prefetch is None:
+            wanted += self.held_suspects
+        return wanted

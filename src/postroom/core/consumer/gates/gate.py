@@ -32,6 +32,9 @@ class GatedQueue(Protocol):
     capacity: Capacity
 
     def add(self, event: InFlightEvent) -> None: ...
+    def room_beside_suspects(self, most: int) -> int: ...
+    @property
+    def held_suspects(self) -> int: ...
 
 
 class Gate:
@@ -88,6 +91,9 @@ class Gate:
         """Removes and returns the next events for an executor with room for ``most``, or a batch for a batch handler.
         If none may start yet, the second value is the seconds until it is worth trying again, or None if running
         events must finish first."""
+        most = self._queue.room_beside_suspects(most)
+        if not most:
+            return [], None
         waiting = self._queue.waiting
         declared = self._queue.declaration
         if declared.kind.is_batch:

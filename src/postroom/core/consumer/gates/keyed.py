@@ -85,6 +85,8 @@ class KeyedGate(Gate):
         if self._limits is None:
             return super().take(most, with_executors)
         queue = self._queue
+        if not queue.room_beside_suspects(most):
+            return [], None
         running, unstarted = with_executors(queue.name)
         # Suspects count as running, so that there will be room for them.
         event = self._limits.start_next(queue.waiting, chain(running, *queue.suspects.groups), unstarted)
@@ -174,15 +176,16 @@ class KeyedGate(Gate):
         rules = queue.declaration.keys
         if rules is None:
             return None
+        slots = queue.capacity.slots + queue.held_suspects
         if queue.suspects.are_recent:
-            return KeyDemand(rules, queue.capacity.slots)
+            return KeyDemand(rules, slots)
         if queue.declaration.prefetch is not None:
             return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.followers(queue.timing.mean)
         announced = 0 if self.demand is None else self.demand.followers
         if announced // 2 < followers < 2 * announced:  # A small change is not worth a request to the broker.
             followers = announced
-        return KeyDemand(rules, queue.capacity.slots, followers)
+        return KeyDemand(rules, slots, followers)
 
     # Reports
 
