@@ -99,6 +99,18 @@ def test_the_consumer_asks_the_gate_and_the_recovery_but_not_which_they_are(modu
     assert [attribute for attribute in attributes if re.search(r"\b(gate|recovery)\._", attribute)] == []
 
 
+@pytest.mark.parametrize(("group", "owner"), [("subscription", "deliveries.py"), ("capacity", "sizing")])
+def test_each_group_of_a_queues_state_has_one_writer(group, owner):
+    package = ROOT / "src/postroom/core/consumer"
+    writers = set()
+    for file in package.rglob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+            is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+            if is_assigned and ast.unparse(node.value).split(".")[-1] == group:
+                writers.add(file.relative_to(package).parts[0])
+    assert writers == {owner}
+
+
 def test_dir_lists_the_names_that_are_imported_late():
     code = "import postroom; assert 'flow' not in vars(postroom); assert {*postroom.__all__} <= {*dir(postroom)}"
     subprocess.run([sys.executable, "-c", code], check=True)
