@@ -63,6 +63,7 @@ def expected() -> dict[str, list[float]]:
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),
+        "suspects of a crash": of("base.policy.blame", "MAX_SUSPECTS_AT_ONCE"),
         "missed runs": of("base.schedules.schedule_times", "MAX_MISSED"),
         "a live event": of("live.send", "MAX_EVENT_BYTES", "MAX_EVENT_DEPTH"),
         "the history": [HistoryOptions().days, HistoryOptions().size / 10**9],
