@@ -48,7 +48,9 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             f"{what}, at full speed: {label}": (f"{row}/{contender}/steady", "{:,.1f} / s")
             for row, what in TUNED_LOADS.items()
             for label, contender in TUNED_SYSTEMS.items()
+            if (row, contender) != ("computes", "celery tuned")
         },
+        "a job that computes, at full speed: Celery": ("computes/celery/steady", "{:,.1f} / s"),
         "idle memory: `postroom worker`": ("idle/postroom/mb", MEGABYTES),
     },
     "everyday": {

@@ -5,7 +5,7 @@ peers when they are started as their quick starts say.
 
 ``steady`` is the rate in five seconds at full speed. It is compared with that of tuned peers, which have 256
 threads, or a process for each core if the job computes. Postroom gets ``--max-concurrency 256`` for jobs that wait.
-It is measured from the tenth second on, and the peers from the third, because their size is fixed.
+Then it is measured from the tenth second on. All others have their full size, and are measured from the third.
 
 The mixed row compares ``postroom worker`` with its own fixed sizes instead. Memory is the largest PSS of all of a
 system's processes.
@@ -47,10 +47,8 @@ TUNED_FOR_WAITING = {
     "celery tuned": f"{PEERS['celery']} --pool threads --concurrency {CEILING} --prefetch-multiplier 64",
     "dramatiq tuned": f"{PEERS['dramatiq']} --processes {CORES} --threads {CEILING // CORES}",
 }
-TUNED_FOR_COMPUTING = {
-    "celery tuned": f"{PEERS['celery']} --concurrency {CORES}",
-    "dramatiq tuned": f"{PEERS['dramatiq']} --processes {CORES} --threads 1",
-}
+# Celery has a process for each core by default.
+TUNED_FOR_COMPUTING = {"dramatiq tuned": f"{PEERS['dramatiq']} --processes {CORES} --threads 1"}
 SHARE_OF_TUNED = 0.9
 SHARE_OF_FIXED = 0.85
 
@@ -72,7 +70,7 @@ class Load(Struct, kw_only=True):
     """The seconds that a job takes at most, if it does not wait for a core."""
     tuned: dict[str, str] = {}
     rounds: int = 1
-    """How often Postroom and the tuned peers take turns."""
+    """How often Postroom and Celery take turns. With several rounds, ``goal`` is the median ratio of the two."""
     sizes: list[tuple[int, int]] = []
     """The fixed processes and threads that are tried."""
 
@@ -82,7 +80,7 @@ ROWS = {
     "brief": Load(calls=["brief"], goal=2.0, fastest=CEILING / 0.05, longest=0.05, tuned=TUNED_FOR_WAITING),
     "awaits": Load(calls=["awaits"], goal=2.0, fastest=CEILING),
     "computes": Load(
-        calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=3
+        calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=5
     ),
     "mixed": Load(calls=["waits"] * 4 + ["computes"], goal=1.0, times=100, sizes=[(2, 8), (2, 32)]),
     "idle": None,
@@ -111,18 +109,27 @@ def _compare(result: Result, node: RabbitNode, name: str, load: Load) -> None:
         f"fixed {count}x{threads}": f"{WORKER} --processes {count} --threads {threads}"
         for count, threads in load.sizes
     }
-    # Postroom runs between the tuned peers, so that the machine's speed changes little between it and either.
-    in_turns = list(load.tuned.items())
-    in_turns.insert(len(in_turns) // 2, ("postroom", WORKER))
+    in_turns = {"postroom": WORKER}
+    if load.rounds > 1:  # The machine's speed changes by more than the two differ, so only neighbouring runs compare.
+        in_turns["celery"] = peers.pop("celery")
 
     each: dict[str, list[Figures]] = {}
-    for contender, command in [*peers.items(), *in_turns * load.rounds, *fixed.items()]:
+    for contender, command in [
+        *peers.items(),
+        *[*in_turns.items()] * load.rounds,
+        *load.tuned.items(),
+        *fixed.items(),
+    ]:
         figures = _measure(node, contender, command, load)
         each.setdefault(contender, []).append(figures)
         progress(f"{name}: {contender} {rounded(figures)}")
     measured = Rounds(each)
     result.note(**{name: {contender: rounded(figures) for contender, figures in measured.items()}})
 
+    if load.rounds > 1:
+        result.at_least(f"{name}_to_celery", measured.ratio("postroom", "celery"), load.goal)
+        result.at_least(f"{name}_steady_to_celery", measured.ratio("postroom", "celery", "steady"), load.goal)
+        return
     ours = measured["postroom"]["rate"]
     best_default = max(measured[peer]["rate"] for peer in peers)
     result.at_least(f"{name}_to_peers", ours / best_default, load.goal)
@@ -143,11 +150,8 @@ def _measure(node: RabbitNode, contender: str, command: str, load: Load) -> Figu
         seconds = FIRST_SECONDS + STEADY_SECONDS + 2 * load.longest
         raised = _play(node, f"{command} --max-concurrency {CEILING}", load, seconds)
         return {"rate": played.rate(FIRST_SECONDS), "steady": raised.steady(FIRST_SECONDS), "mb": played.memory}
-    if contender == "postroom" and load.tuned:
-        played = _play(node, command, load, FIRST_SECONDS + STEADY_SECONDS + 2 * load.longest)
-        return {"rate": played.rate(FIRST_SECONDS), "steady": played.steady(FIRST_SECONDS), "mb": played.memory}
     played = _play(node, command, load, FIRST_SECONDS)
-    return {"rate": played.rate(FIRST_SECONDS), "mb": played.memory}
+    return {"rate": played.rate(FIRST_SECONDS), "steady": played.steady(TUNED_WARM_UP), "mb": played.memory}
 
 
 class Played(Struct):
