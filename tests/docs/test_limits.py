@@ -59,7 +59,7 @@ def expected() -> dict[str, list[float]]:
         "parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
         "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),
         "a wait with an unknown": of("extensions.calls.arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
-        "concurrent jobs": [*of("base.policy.concurrency", "CEILING"), THREADS.urgent, TASKS.urgent],
+        "concurrent jobs": [*of("base.policy.concurrency", "DEFAULT_CEILING"), THREADS.urgent, TASKS.urgent],
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),
