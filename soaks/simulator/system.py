@@ -21,7 +21,16 @@ from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
 from typing import Any
 
-from postroom.base.system import child_processes, container, disks, interruption, process_tree, process_usage, threads
+from postroom.base.system import (
+    child_processes,
+    container,
+    disks,
+    idle_threads,
+    interruption,
+    process_tree,
+    process_usage,
+    threads,
+)
 from postroom.core.executor import executor, fork, freeing, report, thread_safety
 
 from . import blocking, programs, sockets
@@ -98,6 +107,7 @@ def install(kernel: Kernel, seed: int) -> None:
             process_tree: {"is_visible": lambda: False},  # so no real process or socket is touched
             process_usage.ChildrenMeter: {"measure": lambda *_: (0.0, 0)},
             thread_safety: {"add_audit_hook": _nothing},
+            idle_threads: {"free_thread_locals_soon": _nothing},
             freeing: {"share_one_heap": _nothing},
             disks: {"of_this_process": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},

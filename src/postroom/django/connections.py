@@ -27,7 +27,7 @@ import select
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -42,6 +42,7 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.base.databases import drivers
+from postroom.base.system.idle_threads import ShrinkingThreadPool
 from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
 
@@ -223,8 +224,8 @@ def _in_this_task() -> Iterator[None]:
 _Tenants = dict[str, tuple[Any, bool]]
 """The arguments of django-tenants' ``set_tenant`` for each alias."""
 
-_idle: list[ThreadPoolExecutor] = []
-"""The threads of ``sync_to_async`` that no event uses."""
+_idle: list[ShrinkingThreadPool] = []
+"""The threads of ``sync_to_async`` that no event uses. Each ends if it stays idle, and starts again on demand."""
 
 
 class _EventThread:
@@ -234,7 +235,7 @@ class _EventThread:
     cannot, so an event that has one open stays on its thread."""
 
     def __init__(self) -> None:
-        self._taken: tuple[ThreadPoolExecutor, Future[_Use]] | None = None
+        self._taken: tuple[ShrinkingThreadPool, Future[_Use]] | None = None
         self._late: dict[asyncio.Task[Any], _EventThread] | None = None
         self._calls: list[tuple[Future[Any], asyncio.Task[Any] | None]] = []  # with the tasks that have made them
 
@@ -256,7 +257,8 @@ class _EventThread:
             try:
                 thread = _idle.pop()
             except IndexError:
-                thread = ThreadPoolExecutor(1)
+                thread = ShrinkingThreadPool("postroom-django", max_threads=1)
+            thread.is_reserved = True  # It has the event's connections, however long the event awaits something else.
             self._taken = thread, thread.submit(_begin, tenants)
         thread, use = self._taken
         call = thread.submit(_call, use, StatementScope.for_thread(), function)
@@ -275,6 +277,7 @@ class _EventThread:
         (thread, use), calls = self._taken, self._calls
         self._taken, self._calls = None, []
         cleaned = thread.submit(lambda: use.result().end(succeeded))
+        thread.is_reserved = False
         if all(call.done() for call, _ in calls):
             _idle.append(thread)  # at once, or the next event would start another thread with another connection
         else:

@@ -2,6 +2,7 @@
 
 import threading
 import traceback
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Final
 
@@ -23,8 +24,9 @@ class FailureLog:
     def put(self, failure: LogFailure) -> None:
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="postroom-log", daemon=True)
-            thread.start()
-            self._thread = thread
+            with suppress(RuntimeError):  # If the system refuses the thread, the next record tries again.
+                thread.start()
+                self._thread = thread
         if self._waiting.qsize() < MAX_WAITING:
             self._waiting.put(failure)
 

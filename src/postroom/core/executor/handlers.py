@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
@@ -65,7 +66,7 @@ class Handlers:
         self._started = started
         self._is_adaptive = serve.is_adaptive
         self._main = OwnThread(None) if serve.threads == 1 or serve.is_adaptive else None
-        self._pool = ThreadPool(scoreboard, serve.threads, self._main)
+        self._pool = ThreadPool(scoreboard, serve.threads, self._main, on_refusal=self._wake_reporter)
         # Celery's tasks stay in the kind of pool that the application has chosen.
         self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.process_pool}
         self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process, self._warn)
@@ -158,9 +159,9 @@ class Handlers:
             elif isinstance(message, Recall):
                 self._send(GaveBack(queues[message.queue].recall()))
             elif isinstance(message, DrainOutboxes):
-                _start_thread("postroom-drain", self._drain_outboxes, message.queues)
+                _start_or_call("postroom-drain", self._drain_outboxes, message.queues)
             elif isinstance(message, CountConnections):
-                _start_thread("postroom-connections", lambda: self._send(count_connections()))
+                _start_or_call("postroom-connections", lambda: self._send(count_connections()))
             elif isinstance(message, Stop):
                 self._is_shutdown = message.shutdown
                 break
@@ -168,7 +169,8 @@ class Handlers:
                 self._answer(message)
         for runner, _ in self._started:
             runner.stopping.set()
-        _start_thread("postroom-stacks", self._answer_while_stopping, inbox)
+        with suppress(RuntimeError):  # The running events can finish without this thread.
+            _start_thread("postroom-stacks", self._answer_while_stopping, inbox)
         self._give_back_unstarted()
         for queue in queues.values():
             if isinstance(queue, QueueThreads):
@@ -251,7 +253,8 @@ class Handlers:
         self._send(OutboxesDrained(drain_outboxes(queues)))
 
     def _report(self) -> None:
-        """Sends buffered outcomes and progress reports to the consumer, at most 50 ms after they were buffered."""
+        """Sends buffered outcomes and progress reports to the consumer, at most 50 ms after they were buffered.
+        It also retries the start of threads, since no new thread could do that."""
         due = math.inf
         while True:
             if due == math.inf:
@@ -260,6 +263,8 @@ class Handlers:
             time.sleep(max(0.0, due - time.monotonic()))
             now = time.monotonic()
             due = min(report.flush_if_due(now) for report in self._reports.values())
+            if not self._pool.retry_starts():
+                due = min(due, now + FLUSH_INTERVAL)
             events = []
             for _ in range(len(self._progress)):  # a handler may add the next one faster than we take it
                 (queue, event_id), progress = self._progress.popitem()
@@ -271,6 +276,9 @@ class Handlers:
         """Buffers a progress report. It never blocks, so any thread or signal handler may call it. Reports from a
         handler's forked child are never sent."""
         self._progress[queue, event_id] = progress
+        self._wake_reporter()
+
+    def _wake_reporter(self) -> None:
         if self._waiting.empty():
             self._waiting.put(None)
 
@@ -281,6 +289,14 @@ def _declares_thread_unsafe_job() -> bool:
 
 def _start_thread(name: str, work: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=exit_on_error, args=(work, *arguments), name=name, daemon=True).start()
+
+
+def _start_or_call(name: str, work: Callable[..., None], *arguments: object) -> None:
+    """Calls ``work`` on a new thread, or on this one if the system refuses that."""
+    try:
+        _start_thread(name, work, *arguments)
+    except RuntimeError:
+        work(*arguments)
 
 
 def _short(text: str) -> str:

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TypeVar
 
+from postroom.base.system import idle_threads
 from postroom.base.system.threads import into
 from postroom.base.text.printable import safe_record
 
@@ -20,17 +21,31 @@ T = TypeVar("T")
 
 class OwnThread:
     """A thread that calls functions in order, with a copy of its creator's context variables. Without a ``name``, no
-    thread is started, and an existing one calls ``run``."""
+    thread is started, and an existing one calls ``run``. Raises RuntimeError if the system refuses the thread.
 
-    def __init__(self, name: str | None) -> None:
+    With ``retire``, a thread that stays idle calls that function, and ends if it returns True."""
+
+    def __init__(self, name: str | None, retire: Callable[["OwnThread"], bool] | None = None) -> None:
+        self._retire = retire
         self._work: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         if name is not None:
             run = copy_context().run
             threading.Thread(target=run, args=(exit_on_error, self.run), name=name, daemon=True).start()
 
     def run(self) -> None:
-        while (work := self._work.get()) is not None:
+        while (work := self._next()) is not None:
             work()
+
+    def _next(self) -> Callable[[], object] | None:
+        if self._retire is None:
+            return self._work.get()
+        while True:
+            try:
+                return self._work.get(timeout=idle_threads.MAX_IDLE)
+            except Empty:
+                if not idle_threads.has_children() and self._retire(self):
+                    idle_threads.free_thread_locals_soon()
+                    return None
 
     def end(self) -> None:
         """Lets ``run`` return after the functions that are waiting."""

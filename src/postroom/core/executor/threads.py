@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Final
 
 from .consume import ItemOrBatch, consume_batch, consume_one, items_of
@@ -23,26 +24,36 @@ limit it always takes the one that has run last."""
 class HandlerThread:
     """A thread and its slot. ``queue`` and ``work`` are what it has begun last."""
 
-    def __init__(self, thread: OwnThread, scoreboard: Scoreboard) -> None:
+    def __init__(self, thread: OwnThread, slot: Slot) -> None:
         self.thread = thread
-        self.slot = Slot(scoreboard)
+        self.slot = slot
         self.queue = ""
         self.work: ItemOrBatch | None = None
         thread.begin(self.slot.claim)
 
 
 class ThreadPool:
-    """The threads of an executor, which start on demand. There are at most ``limit`` of them, plus those of handlers
-    that need their own. If ``main`` is given, a queue can ask for it. With a limit of 1 it is the only one."""
+    """The threads of an executor, which start on demand and end when they stay idle. There are at most ``limit`` of
+    them, plus those of handlers that need their own. If ``main`` is given, a queue can ask for it. With a limit of 1
+    it is the only one.
 
-    def __init__(self, scoreboard: Scoreboard, limit: int | None, main: OwnThread | None) -> None:
+    If the system refuses a thread, the queue waits, and ``on_refusal`` must arrange for calls of ``retry_starts``."""
+
+    def __init__(
+        self, scoreboard: Scoreboard, limit: int | None, main: OwnThread | None, on_refusal: Callable[[], None]
+    ) -> None:
         self.lock = threading.Lock()
         """Guards the pool and the counters of its queues."""
         self.threads: list[HandlerThread] = []
+        """Others read it without the lock, so it is replaced when a thread ends."""
+        self._on_refusal = on_refusal
+        self._free_slots: list[Slot] = []
+        """The slots of threads that have ended. The scoreboard cannot remove them."""
+        self._numbers = count()
         self._scoreboard = scoreboard
         self._limit = limit
         self._started = 0
-        self._idle: dict[HandlerThread, QueueThreads | None] = {}
+        self._idle: dict[HandlerThread, QueueThreads] = {}
         """The idle threads with their last queue, the longest idle first."""
         self._pending: deque[QueueThreads] = deque()
         """The queues that wait for a thread."""
@@ -51,7 +62,8 @@ class ThreadPool:
         self._pending_for_main: deque[QueueThreads] = deque()
 
     def add(self, thread: OwnThread) -> HandlerThread:
-        self.threads.append(HandlerThread(thread, self._scoreboard))
+        slot = self._free_slots.pop() if self._free_slots else Slot(self._scoreboard)
+        self.threads.append(HandlerThread(thread, slot))
         return self.threads[-1]
 
     def acquire(self, queue: "QueueThreads", on_main_thread: bool) -> HandlerThread | None:
@@ -74,10 +86,44 @@ class ThreadPool:
             del self._idle[thread]
         elif self._started == self._limit:
             self._pending.append(queue)
-        else:
-            thread = self.add(OwnThread(f"postroom-{self._started}"))
-            self._started += 1
+        elif (thread := self._start_thread()) is None:
+            self._pending.append(queue)
+            self._on_refusal()
         return thread
+
+    def retry_starts(self) -> bool:
+        """Starts the threads that the system has refused. Returns False if it still refuses one."""
+        with self.lock:
+            while self._pending and self._started != self._limit:
+                thread = self._start_thread()
+                if thread is None:
+                    return False
+                self._pending.popleft().begin(thread)
+            return True
+
+    def _start_thread(self) -> HandlerThread | None:
+        """Returns a new thread. If the system refuses it, returns another queue's idle thread, or None."""
+        try:
+            thread = OwnThread(f"postroom-{next(self._numbers)}", self._retire)
+        except RuntimeError:
+            return self._idle.popitem()[0] if self._idle else None
+        self._started += 1
+        return self.add(thread)
+
+    def _retire(self, expired: OwnThread) -> bool:
+        """Removes a thread that has stayed idle. Returns False if it has just got work, or its queue keeps it."""
+        with self.lock:
+            thread = next((idle for idle in self._idle if idle.thread is expired), None)
+            if thread is None:
+                return False
+            # Such a handler has always had this one thread, so it may rely on objects that are bound to it.
+            if self._limit is None and self._idle[thread].is_serial:
+                return False
+            del self._idle[thread]
+            self.threads = [other for other in self.threads if other is not thread]
+            self._free_slots.append(thread.slot)
+            self._started -= 1
+            return True
 
     def _acquire_main(self, queue: "QueueThreads") -> HandlerThread | None:
         if self._main_is_idle:
@@ -125,6 +171,14 @@ class QueueThreads:
     def running(self) -> int:
         """How many events are running or about to start."""
         return self._active
+
+    @property
+    def is_serial(self) -> bool:
+        """Whether the handler always runs one event at a time, by its declaration or by default."""
+        concurrency = self._report.runner.options.concurrency
+        if concurrency is None:
+            return self._pool.main is None  # An executor whose size adapts always offers its main thread.
+        return concurrency == 1
 
     def put(self, work: Work) -> None:
         """Queues events to be consumed. For a batch handler they are one batch."""

@@ -1,9 +1,12 @@
 """The default executor of the handlers' event loop, whose threads serve one event after another."""
 
+import os
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import ParamSpec, TypeVar
+from typing import Final, ParamSpec, TypeVar
+
+from postroom.base.system.idle_threads import ShrinkingThreadPool
 
 from .attempt import running
 from .extension import Extension
@@ -11,6 +14,9 @@ from .runtime import current
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+MAX_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
+"""The threads of one queue. It is the default of asyncio."""
 
 
 class LoopThreads(ThreadPoolExecutor):
@@ -20,7 +26,7 @@ class LoopThreads(ThreadPoolExecutor):
 
     def __init__(self) -> None:
         super().__init__(thread_name_prefix="asyncio")
-        self._of_queues: dict[str, ThreadPoolExecutor] = {}
+        self._of_queues: dict[str, ShrinkingThreadPool] = {}
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait, cancel_futures=cancel_futures)
@@ -39,5 +45,5 @@ class LoopThreads(ThreadPoolExecutor):
         if (attempt := running.get()) is None:
             return super().submit(call)
         if attempt.queue not in self._of_queues:
-            self._of_queues[attempt.queue] = ThreadPoolExecutor(thread_name_prefix="asyncio")
+            self._of_queues[attempt.queue] = ShrinkingThreadPool("asyncio", MAX_THREADS)
         return self._of_queues[attempt.queue].submit(call)

@@ -19,7 +19,7 @@ from postroom.extend import Attempt, StatementScope, current, current_attempt, r
 
 if TYPE_CHECKING:
     import asyncio
-    from concurrent.futures import ThreadPoolExecutor
+    from concurrent.futures import Executor
 
     from postroom.extend import Waker
 
@@ -219,12 +219,12 @@ async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
 
 
 @cache
-def _threads(pid: int) -> "ThreadPoolExecutor":
+def _threads(pid: int) -> "Executor":
     """Returns the thread pool for the steps of the process ``pid``. The loop's own executor has too few threads for
     flows that wait for one commit."""
-    from concurrent.futures import ThreadPoolExecutor
+    from postroom.base.system.idle_threads import ShrinkingThreadPool
 
-    return ThreadPoolExecutor(MAX_THREADS, "postroom-step")
+    return ShrinkingThreadPool("postroom-step", MAX_THREADS)
 
 
 async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float | None) -> T:

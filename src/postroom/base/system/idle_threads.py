@@ -1,0 +1,134 @@
+"""Threads that end when they are idle, together with the connections that libraries keep for each thread."""
+
+import atexit
+import gc
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from functools import partial
+from typing import Any, Final, ParamSpec, TypeVar
+
+from . import process_tree
+from .threads import ServiceThread, into
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+MAX_IDLE: Final = 10.0
+"""Seconds without work after which a thread ends."""
+COLLECTION_DELAY: Final = 2.0
+"""Seconds from the end of a thread to a garbage collection, which serves all threads that end meanwhile."""
+START_RETRY_INTERVAL: Final = 0.1
+"""Seconds between the attempts to start a thread that the system has refused."""
+
+
+def has_children() -> bool:
+    """Returns whether a child process of the calling thread is running, such as a browser. The thread must then stay.
+    The child would either die with it, or count as the child of another thread's job."""
+    if not process_tree.is_visible():
+        return False
+    return any(child.is_running() for child in process_tree.children_of_thread(threading.get_native_id()))
+
+
+def free_thread_locals_soon() -> None:
+    """Schedules a garbage collection for the calling thread, which is about to end. Most clients are in reference
+    cycles, and an idle process allocates too little to start a collection by itself."""
+    _collector.put(None)
+
+
+def _collect(_: list[None]) -> None:
+    time.sleep(COLLECTION_DELAY)
+    gc.collect()
+
+
+_collector: Final = ServiceThread("postroom-collector", _collect, lambda: None, idle=COLLECTION_DELAY)
+
+
+class ShrinkingThreadPool(Executor):
+    """Runs an event loop's calls like a ``ThreadPoolExecutor``, but its idle threads end unless ``is_reserved`` is
+    set. If the system refuses a thread, the call waits for one."""
+
+    def __init__(self, name: str, max_threads: int) -> None:
+        self.is_reserved = False
+        self._name = name
+        self._max_threads = max_threads
+        self._lock = threading.Lock()
+        self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._threads: set[threading.Thread] = set()
+        self._idle: list[threading.Condition] = []
+        """What each idle thread waits on. The latest is woken first, so that a trickle of calls keeps only one."""
+        self._is_shut_down = False
+        atexit.register(self._finish_calls, os.getpid())
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+        with self._lock:
+            if self._is_shut_down:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            self._calls.append((future, partial(function, *args, **kwargs)))
+        self._provide_thread()
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        with self._lock:
+            self._is_shut_down = True
+            calls = list(self._calls)
+            threads = list(self._threads)
+            while self._idle:
+                self._idle.pop().notify()
+        if cancel_futures:
+            for future, _ in calls:
+                future.cancel()
+        if wait:
+            for thread in threads:
+                thread.join()
+
+    def _finish_calls(self, pid: int) -> None:
+        """Waits for the calls that nobody has awaited, unless this is a forked child, which lacks the threads."""
+        if pid == os.getpid():
+            self.shutdown()
+
+    def _provide_thread(self) -> None:
+        import asyncio  # A process with only synchronous handlers does not need it.
+
+        with self._lock:
+            if not self._calls:
+                return
+            if self._idle:
+                self._idle.pop().notify()
+            elif len(self._threads) < self._max_threads:
+                thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError:
+                    asyncio.get_running_loop().call_later(START_RETRY_INTERVAL, self._provide_thread)
+                else:
+                    self._threads.add(thread)
+
+    def _run(self) -> None:
+        wake_up = threading.Condition(self._lock)
+        while self._run_next(wake_up):
+            pass
+        if not self._is_shut_down:
+            free_thread_locals_soon()
+
+    def _run_next(self, wake_up: threading.Condition) -> bool:
+        """Waits for a call and runs it. Returns False if the thread has left the pool instead."""
+        with self._lock:
+            has_expired = False
+            while not self._calls:
+                if has_expired or self._is_shut_down:
+                    self._threads.remove(threading.current_thread())
+                    return False
+                self._idle.append(wake_up)
+                wake_up.wait(MAX_IDLE)
+                if wake_up in self._idle:
+                    self._idle.remove(wake_up)
+                    has_expired = not self.is_reserved and not has_children()
+            future, call = self._calls.popleft()
+        if future.set_running_or_notify_cancel():
+            into(future, call)
+        return True

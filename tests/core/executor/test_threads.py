@@ -1,0 +1,89 @@
+"""An executor's threads end when they are idle, and a job waits if the system refuses a thread."""
+
+import asyncio
+import threading
+import time
+
+import pytest
+
+from postroom.base.system.idle_threads import ShrinkingThreadPool
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage
+
+APP = "tests.apps.thread_locals"
+
+
+def run_burst(stage: Stage, queue: str, size: int) -> set[str]:
+    """Runs this many jobs at once, and returns the names of their threads."""
+    before = len(stage.ns())
+    stage.publish(queue, *[{"do": "wait", "seconds": 0.5}] * size)
+    stage.until(lambda: len(stage.ns()) == before + size)
+    return {effect["thread"] for effect in stage.effects("begin")[before:]}
+
+
+def refuse_thread(thread: threading.Thread) -> None:
+    raise RuntimeError("can't start new thread")
+
+
+def test_a_trickle_of_jobs_keeps_only_one_thread_of_a_burst(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "threads")
+    first_threads = run_burst(simulated, "threads", 4)
+    for _ in range(24):
+        run_burst(simulated, "threads", 1)
+    later_threads = run_burst(simulated, "threads", 4)
+    assert len(later_threads) == 4
+    assert len(first_threads & later_threads) == 1
+
+
+def test_a_handler_that_runs_one_job_at_a_time_keeps_its_thread(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "plain", "--queue", "other")
+    first_threads = run_burst(simulated, "plain", 1)
+    time.sleep(30)
+    assert run_burst(simulated, "plain", 1) == first_threads
+
+
+def test_a_job_waits_while_the_system_refuses_threads(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "threads")
+    simulated.publish("threads", {"do": "gate"})
+    simulated.until(lambda: simulated.ns("begin"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse_thread)
+        simulated.publish("threads", {"n": 1})
+        time.sleep(3)
+        assert not simulated.ns()
+    simulated.until(lambda: simulated.ns() == [1], seconds=2)
+    assert len({effect["pid"] for effect in simulated.effects("begin")}) == 1
+
+
+def test_a_call_of_an_async_job_waits_while_the_system_refuses_threads() -> None:
+    async def call() -> int:
+        with ShrinkingThreadPool("test", max_threads=1) as pool:
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(threading.Thread, "start", refuse_thread)
+                result = asyncio.get_running_loop().run_in_executor(pool, abs, -1)
+            return await asyncio.wait_for(result, 30)
+
+    assert asyncio.run(call()) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("queue", ["plain", "to_thread", "sync_to_async"])
+def test_idle_threads_free_their_clients_unless_they_have_a_child(stage: Stage, queue: str) -> None:
+    stage.publish(queue, "with a child", "second", "third", "fourth")
+    consumer = stage.consumer("--queue", queue, app=APP)
+    stage.until(lambda: len(stage.effects("opened")) == 4)
+    stage.open_gate()
+    stage.until(lambda: len(stage.effects("closed")) >= 3)
+    assert len(stage.effects("closed")) == 3
+    stage.publish(queue, *["later"] * 4)
+    stage.until(lambda: len(stage.ns()) == 8)
+    assert stage.stop(consumer) == 0
+
+
+@pytest.mark.slow
+def test_an_async_job_keeps_its_thread_of_django_while_it_awaits(stage: Stage) -> None:
+    stage.open_gate()
+    stage.publish("sync_to_async", "twice")
+    stage.consumer("--queue", "sync_to_async", app=APP)
+    stage.until(lambda: len(stage.ns()) == 2)
+    assert len(stage.effects("opened")) == 1
