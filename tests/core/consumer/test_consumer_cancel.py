@@ -127,3 +127,13 @@ def test_a_batch_goes_on(simulated: SimulatedStage) -> None:
     simulated.open_gate()
     simulated.until(lambda: simulated.empty("batch"))
     assert simulated.dead("batch") == []
+
+
+def test_a_cancelled_job_that_ends_after_its_hard_limit_is_not_logged_as_killed(simulated: SimulatedStage) -> None:
+    late, _ = simulated.publish("threads", {"do": "wait", "seconds": 15}, {"do": "wait", "seconds": 25})
+    simulated.consumer("--queue", "threads", "--kill-after", "1")
+    simulated.until(lambda: len(simulated.ns("begin")) == 2)
+    assert simulated.broker.cancel("threads", late, running=True)
+    simulated.until(lambda: f"{late} dropped" in simulated.log())
+    assert "is over its hard limit" in simulated.log()
+    assert f"{late} dropped: it was cancelled after" in simulated.log()

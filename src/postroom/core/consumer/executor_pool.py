@@ -326,7 +326,11 @@ class ExecutorPool:
         self._recycle_if_due(executor, queue)
 
     def _stopped_overdue(self, executor: ExecutorProcess, failed: Failed) -> None:
-        """Treats an event that was stopped after its hard limit as if its executor had been killed for it."""
+        """Treats an event that was stopped after its hard limit as if its executor had been killed for it,
+        unless somebody has cancelled it."""
+        if executor.workload.events[failed.places[0]].cancelled is not None:
+            self._finished(executor, failed)
+            return
         (event,) = executor.workload.take(failed.places)
         self._settlement.interrupted(event, ExitCause(ExitKind.TIME_LIMIT), failed.seconds)
         if event.state is not InFlightState.SETTLED:
