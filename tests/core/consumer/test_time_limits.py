@@ -96,7 +96,7 @@ def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage,
     stage.until(stack)
     assert where in stack()
     assert "acts.py" in stack() or "shapes.py" in stack()
-    assert "executor" not in stack()
+    assert "core/executor" not in stack()
 
 
 @pytest.mark.parametrize("do", ["swallow", "in C"])

@@ -124,3 +124,10 @@ def test_a_step_that_misses_the_exception_does_not_checkpoint_the_empty_answer(s
     stage.until(lambda: len(stage.ns("ended")) == 2)
     assert stage.ns("ended") == ["TimeLimitReached"] * 2
     assert not stage.dead("forgetful_flow.steps")
+
+
+@pytest.mark.slow
+def test_the_log_says_if_the_system_hides_what_a_blocked_job_waits_for(stage: Stage) -> None:
+    stage.publish("forgetful", "first")
+    stage.consumer("--queue", "forgetful", "--kill-after", "2", app="tests.apps.blocked_in_sandbox")
+    stage.until(lambda: "this system does not show what a thread waits for" in stage.log())

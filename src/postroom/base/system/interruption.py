@@ -1,8 +1,13 @@
 """Raises an exception in another thread."""
 
 import ctypes
+import operator
+import sys
 from collections.abc import Callable
+from functools import partial
+from itertools import compress, starmap
 from threading import get_ident
+from types import FrameType
 from typing import Any, Final
 
 missed_checks: Final[dict[int, Callable[[], None]]] = {}
@@ -15,6 +20,24 @@ def raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
     ctypes.pythonapi.PyThreadState_SetAsyncExc(
         ctypes.c_ulong(thread), None if error is None else ctypes.py_object(error)
     )
+
+
+def raise_in_frame(thread: int, frame: FrameType, error: type[BaseException]) -> bool:
+    """Does what ``raise_in_thread`` does if ``frame`` is still the thread's innermost one. Returns whether it is.
+
+    The iterators are lazy and written in C, so Python cannot switch threads between the check and the call."""
+    snapshots = map(operator.call, [sys._current_frames])
+    innermost = map(operator.methodcaller("get", thread), snapshots)
+    is_unchanged = map(operator.is_, innermost, [frame])
+    arguments = compress([(ctypes.c_ulong(thread), ctypes.py_object(error))], is_unchanged)
+    return any(starmap(ctypes.pythonapi.PyThreadState_SetAsyncExc, arguments))
+
+
+def raising_when_freed(thread: int, error: type[BaseException]) -> object:
+    """Returns an object that does what ``raise_in_thread`` does when it is freed. Its finalizer runs no bytecode, so
+    the exception cannot arrive in there."""
+    finalizer = partial(ctypes.pythonapi.PyThreadState_SetAsyncExc, ctypes.c_ulong(thread), ctypes.py_object(error))
+    return type("Raising", (), {"__del__": staticmethod(finalizer)})()
 
 
 def announcing(error: BaseException, on_raise: Callable[[], None]) -> type[BaseException]:

@@ -52,6 +52,11 @@ def wait_of(thread: int) -> Wait:
     return Wait(processes=(argument,)) if kind is _Kind.WAIT else Wait(descriptors=(argument,))
 
 
+def are_waits_visible() -> bool:
+    """Returns whether ``wait_of`` works on this system."""
+    return bool(_kinds()) and os.access(f"/proc/self/task/{os.getpid()}/syscall", os.R_OK)
+
+
 @cache
 def _kinds() -> dict[bytes, _Kind]:
     numbers = _NUMBERS.get(os.uname().machine, {}) if sys.maxsize > 2**32 else {}

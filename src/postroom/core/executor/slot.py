@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 
 from postroom.base.signals import EventCancelled, ShuttingDown, TimeLimitReached
+from postroom.base.system import safe_points
 from postroom.base.system.interruption import announcing, missed_checks, raise_in_thread
 from postroom.core.runtime import statements
 
@@ -35,7 +36,8 @@ class Slot:
         self._fired: BaseException | None = None
         self._cancelled: EventCancelled | ShuttingDown | None = None
         self._error: type[BaseException] | None = TimeLimitReached
-        self.interrupt: Callable[[], None] = self._interrupt_thread
+        self.interrupt: Callable[[], None] | None = None
+        """Cancels the task of an async handler. Without it, the exception is raised in the handler's thread."""
         self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
         self._thread = threading.get_ident()
         self.statements = statements.StatementScope()
@@ -124,20 +126,18 @@ class Slot:
     def enforce(self) -> None:
         """Raises TimeLimitReached in the handler if it is over its limit, or EventCancelled if its event is
         cancelled. For a synchronous handler on the main thread, it may be called only on the signal. For other
-        handlers any thread may, and it does not block."""
+        handlers any thread may, and it does not block.
+
+        The exception waits until the handler is at a safe point. The consumer repeats its request meanwhile."""
         with self._lock:
-            due = self._due()
-            if due is None:
+            error = self._due_error()
+            if error is None:
                 return
-            _, reason = due
-            if reason == CANCELLED:
-                self._fired = self._cancelled = EventCancelled("somebody has cancelled this job")
-            elif reason == SHUTDOWN:
-                self._fired = self._cancelled = ShuttingDown("the grace period of the worker's shutdown is over")
-            else:
-                assert self._error is not None
-                self._fired = self._error(f"over its limit of {reason:g} s")
-            self.interrupt()
+            if self.interrupt is not None:
+                self._note_fired(error)
+                self.interrupt()
+            elif not self._interrupt_thread(error):
+                safe_points.raise_at_safe_point(self._thread, self._prepare_interruption)
 
     def unblock(self) -> None:
         """Wakes a handler on the main thread that waits in C, where Python cannot react to the signal.
@@ -148,6 +148,8 @@ class Slot:
         with self._lock:
             earlier = self._unheeded
             self._unheeded = self._due()
+            if self._unheeded is not None and not safe_points.is_safe_for_signal():
+                self._unheeded = None
             if self._unheeded is not None:
                 self._wake()
             if earlier is not None and earlier == self._unheeded:
@@ -167,25 +169,62 @@ class Slot:
             return None
         return since, reason
 
-    def _interrupt_thread(self) -> None:
-        assert self._fired is not None
-        waker = self._wake()
-        if self._thread == threading.main_thread().ident:
-            if waker is not None:
-                waker.on_raise()
-            self.statements.cancel_and_wait()
-            raise self._fired
-        exception_class = type(self._fired) if waker is None else announcing(self._fired, waker.on_raise)
-        # The statements are cancelled last, so that the handler gets our exception instead of the database's.
-        raise_in_thread(self._thread, exception_class)
-        self.statements.cancel()
+    def _due_error(self) -> BaseException | None:
+        """Returns the exception for a pending interruption, if there is one."""
+        due = self._due()
+        if due is None:
+            return None
+        _, reason = due
+        if reason == CANCELLED:
+            return EventCancelled("somebody has cancelled this job")
+        if reason == SHUTDOWN:
+            return ShuttingDown("the grace period of the worker's shutdown is over")
+        assert self._error is not None
+        return self._error(f"over its limit of {reason:g} s")
 
-    def _wake(self) -> Waker | None:
-        """Tells the event's waker that an exception is on its way, and returns it. Returns None on a system that
-        does not show what a thread waits for."""
+    def _note_fired(self, error: BaseException) -> None:
+        self._fired = error
+        if isinstance(error, EventCancelled | ShuttingDown):
+            self._cancelled = error
+
+    def _interrupt_thread(self, error: BaseException) -> bool:
+        """Raises the exception in the handler's thread. Returns False if that is not at a safe point."""
+        if self._thread == threading.main_thread().ident:
+            if not safe_points.is_safe_for_signal():
+                return False
+            self._note_fired(error)
+            self._wake()
+            self._on_raise()
+            self.statements.cancel_and_wait()
+            raise error
+        if not safe_points.raise_if_safe(self._thread, announcing(error, self._on_raise)):
+            return False
+        self._note_fired(error)
+        self._wake()
+        # The statements are cancelled last, so that the handler gets our exception instead of the database's.
+        self.statements.cancel()
+        return True
+
+    def _prepare_interruption(self) -> type[BaseException] | None:
+        """Begins the interruption that has waited for a safe point, if it is still due. Returns its exception."""
+        with self._lock:
+            error = self._due_error()
+            if error is None:
+                return None
+            self._note_fired(error)
+            self._wake()
+        self.statements.cancel_and_wait()
+        return announcing(error, self._on_raise)
+
+    def _on_raise(self) -> None:
+        with self._lock:  # The exception may arrive before ``enforce`` has started the waker.
+            if self._waker is not None:
+                self._waker.on_raise()
+
+    def _wake(self) -> None:
+        """Tells the event's waker that an exception is on its way, or starts one."""
         if self._waker is not None:
             self._waker.expect()
         else:
             self._waker = start_waker(self._thread, self._native_id, self._idle_since, self.statements)
             missed_checks[self._thread] = self._raise_if_misled
-        return self._waker

@@ -12,19 +12,19 @@ import logging
 import os
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from traceback import walk_stack
+from functools import cache
 from types import FrameType
 from typing import Any, Final
 
 from postroom.base.system import process_tree, threads
 from postroom.base.system.libraries import imported
 from postroom.base.system.process_tree import Process
-from postroom.base.system.system_calls import Wait, wait_of
+from postroom.base.system.safe_points import frames_of, is_multiplexing
+from postroom.base.system.system_calls import Wait, are_waits_visible, wait_of
 from postroom.core.runtime.statements import MAX_DELAY, StatementScope
 
 from .protocol import SOFT_LIMIT
@@ -99,7 +99,7 @@ class Waker:
         cleanup."""
         with self._lock:
             if self._is_pending and not self._is_over:
-                self._note_children(_waited_for(self._frames()))
+                self._note_children(_waited_for(frames_of(self._thread)))
                 self._changed = time.monotonic()
                 self._is_pending = False
                 self._has_cut_call = False
@@ -126,6 +126,8 @@ class Waker:
     def _watch(self) -> None:
         while not self._is_over:
             threads.sleep(CHECK_INTERVAL)
+            if self._is_pending and not self._is_over:
+                _warn_once_if_blind()
             try:
                 process_tree.terminate(self._check(), CHILD_GRACE)
             except OSError as error:
@@ -139,7 +141,7 @@ class Waker:
             if self._is_over or is_cleaning_up:
                 return set()
             wait = wait_of(self._native_id)
-            frames = self._frames()
+            frames = frames_of(self._thread)
             waited_for = {*wait.processes, *_waited_for(frames)}
             if self._is_pending:
                 self._note_children(waited_for)
@@ -152,13 +154,6 @@ class Waker:
                 self._has_cut_call = True
             self._ending = {process for pid in children for process in self._trees[pid]}
             return self._ending
-
-    def _frames(self) -> list[FrameType]:
-        """Returns the handler's frames, innermost first."""
-        innermost = sys._current_frames().get(self._thread)
-        if innermost is None:
-            return []
-        return [frame for frame, _ in walk_stack(innermost)]
 
     def _note_children(self, waited_for: set[int]) -> None:
         shared = _of_multiprocessing()
@@ -181,7 +176,7 @@ class Waker:
         cancel the statement, which would go on after a disconnection."""
         if len(wait.descriptors) != 1 or not _is_connection(wait.descriptors[0]):
             return False
-        if any(_module(frame).startswith(_OWN_CONNECTIONS) for frame in frames):
+        if is_multiplexing(frames) or any(_module(frame).startswith(_OWN_CONNECTIONS) for frame in frames):
             return False
         if not self._statements.has_cancelled():
             self._statements.cancel()
@@ -194,6 +189,7 @@ class Waker:
             return
         self._has_cut_call = True
         _raise_at_end_of_tls(frames)
+        after_unlocking.callback(log.info, "the worker has closed the connection on which an interrupted job waited")
         ours, replacement = socket.socketpair()
         after_unlocking.enter_context(ours)
         with replacement:
@@ -213,6 +209,16 @@ class Waker:
                 with suppress(TimeoutError):
                     if not ours.recv(1 << 20):
                         return
+
+
+@cache
+def _warn_once_if_blind() -> None:
+    if not are_waits_visible():
+        log.warning(
+            "an interrupted job is blocked in a call, and this system does not show what a thread waits for, as in"
+            " gVisor. Unless the call returns, its process is killed without the job's cleanup. Give the call a"
+            " timeout of its own, or declare the job with thread_safe=False"
+        )
 
 
 class _Checkpoint:

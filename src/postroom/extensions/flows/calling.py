@@ -10,6 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
+from postroom.base.system import safe_points
 from postroom.base.system.interruption import announcing, raise_if_missed, raise_in_thread
 from postroom.base.system.libraries import imported
 from postroom.base.system.threads import into, new_lock
@@ -134,11 +135,12 @@ class _PlainStep(Generic[T]):
 
     def __init__(self, act: Callable[[], T]) -> None:
         self._act = act
-        self._lock = new_lock()
+        self._lock = threading.RLock()  # The interruption takes it too, and may arrive within ``_leave``.
         self._thread: int | None = None
         self._native_id = 0
         self._created = time.monotonic()
         self._is_stopped = False
+        self._is_interrupted = False
         self._waker: Waker | None = None
 
     def run(self) -> T:
@@ -167,19 +169,42 @@ class _PlainStep(Generic[T]):
         compensation overtakes it. If it cannot be woken from a blocking call, it is killed at the hard limit."""
         import asyncio
 
-        from postroom.extend import start_waker  # a web process does not need it
-
         reason = current_attempt().interruption() or TimeLimitReached()
         statements = StatementScope.current() or StatementScope()
         with self._lock:
             self._is_stopped = True
-            if self._thread is not None:
-                waker = self._waker = start_waker(self._thread, self._native_id, self._created, statements)
-                raise_in_thread(self._thread, type(reason) if waker is None else announcing(reason, waker.on_raise))
+        self._interrupt(reason, statements)
         statements.cancel()
         while self._thread is not None:
             with suppress(asyncio.CancelledError):  # The consumer's own time limit follows that of the step.
                 await asyncio.sleep(POLL_INTERVAL)
+            self._interrupt(reason, statements)
+
+    def _interrupt(self, reason: BaseException, statements: StatementScope) -> None:
+        """Raises ``reason`` in the step once, at a safe point."""
+        from postroom.extend import start_waker  # a web process does not need it
+
+        def prepare() -> type[BaseException] | None:
+            with self._lock:
+                if self._thread is None or self._is_interrupted:
+                    return None
+                self._is_interrupted = True
+                self._waker = start_waker(self._thread, self._native_id, self._created, statements)
+                return error
+
+        with self._lock:
+            if self._thread is None or self._is_interrupted:
+                return
+            error = announcing(reason, self._on_raise)
+            if safe_points.raise_if_safe(self._thread, error):
+                prepare()
+            else:
+                safe_points.raise_at_safe_point(self._thread, prepare)
+
+    def _on_raise(self) -> None:
+        with self._lock:  # The exception may arrive before the waker has started.
+            if self._waker is not None:
+                self._waker.on_raise()
 
 
 async def call_step_in_thread(act: Callable[[], T]) -> T:
