@@ -41,6 +41,8 @@ CLEANUP_PATIENCE: Final = 1.0
 
 _OWN_CONNECTIONS: Final = ("postroom.brokers.", "postroom.core.executor.protocol")
 """The modules whose connections other events need too."""
+_FINALIZING: Final = ("__del__", "__repr__")
+"""The methods in which Python may drop an exception. A socket's finalizer calls ``__repr__`` for its warning."""
 _WAITING_MODULES: Final = ("subprocess", "multiprocessing.popen_fork")
 
 
@@ -102,6 +104,7 @@ class Waker:
                 self._note_children(_waited_for(frames_of(self._thread)))
                 self._changed = time.monotonic()
                 self._is_pending = False
+            if not any(frame.f_code.co_name in _FINALIZING for frame in frames_of(self._thread)):
                 self._has_cut_call = False
 
     def finish(self) -> None:
