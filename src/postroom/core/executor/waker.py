@@ -80,8 +80,12 @@ class Waker:
         self._spared: set[int] = set()
         """The children that end only if the handler waits for them."""
         self._ending: set[Process] = set()
+        self._begun = threads.gate()
         with suppress(RuntimeError):  # If no thread can start, a blocked handler is killed at its hard limit.
             threads.start(self._watch, "postroom-waker")
+            if thread == threading.get_ident():
+                # In Python 3.11, a thread has the id of its creator until it runs, and would get the exception.
+                self._begun.wait(MAX_DELAY)
 
     @property
     def has_misled_handler(self) -> bool:
@@ -127,6 +131,7 @@ class Waker:
         process_tree.terminate(processes, CHILD_GRACE)
 
     def _watch(self) -> None:
+        self._begun.open()
         while not self._is_over:
             threads.sleep(CHECK_INTERVAL)
             if self._is_pending and not self._is_over:
