@@ -51,7 +51,8 @@ def test_a_job_waits_while_the_system_refuses_threads(simulated: SimulatedStage)
         simulated.publish("threads", {"n": 1})
         time.sleep(3)
         assert not simulated.ns()
-    simulated.until(lambda: simulated.ns() == [1], seconds=2)
+    time.sleep(1)
+    assert simulated.ns() == [1]
     assert len({effect["pid"] for effect in simulated.effects("begin")}) == 1
 
 
