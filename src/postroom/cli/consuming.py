@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from postroom.core.consumer.choice import Choice
 
 KILL_AFTER = 8.0
-OPEN_FILES = 16_384  # enough for all the jobs that a worker runs by itself
+OPEN_FILES = 24_576  # enough for all the jobs that a worker runs by itself
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
 

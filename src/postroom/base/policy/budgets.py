@@ -43,7 +43,7 @@ THREADS: Final = Limits(320, 352, 376, 384)
 """For plain jobs. Several queues at the default ceiling leave others room to grow."""
 TASKS: Final = Limits(1024, 1088, 1136, 1152)
 """For async jobs."""
-FILES_PER_JOB: Final = 8
+FILES_PER_JOB: Final = 16
 """How many of a process's open files each job is charged."""
 
 MEMORY_SHARES: Final = Limits(0.7, 0.8, 0.85, 0.9)

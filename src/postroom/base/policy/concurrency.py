@@ -4,8 +4,7 @@ A queue may run eight jobs. While it uses all its slots and its jobs succeed as 
 many, up to its ceiling. If successes take longer, it gets fewer again. A step that brings new failures is undone for
 a minute, unless the failures go on without it. After either setback, the queue grows only by a quarter at a time.
 
-The rule judges *rounds* of outcomes. A round's *cost* is the geometric mean of its successes' durations, divided by
-the share of successes.
+The rule judges *rounds* of outcomes. A round's *cost* is the geometric mean of its successes' durations.
 """
 
 import heapq
@@ -24,8 +23,6 @@ DEFAULT_CEILING: Final = 64
 AS_FAST: Final = 1.4
 """The limit rises after a round that costs at most so many times the usual. After any other it falls by a quarter,
 or by half if the round costs twice the usual."""
-MIN_SUCCESS_SHARE: Final = 0.25
-"""The limit rises only after a round in which a larger share has succeeded."""
 RESTART_PERIOD: Final = 300.0
 """A queue that was slowed starts over when the wall clock passes a multiple of so many seconds. All workers do that
 at the same time, so none takes the load of the others for normal."""
@@ -49,22 +46,26 @@ class _Round(Struct):
     successes: int = 0
     log_seconds: float = 0.0
 
+    @property
+    def typical_seconds(self) -> float:
+        return math.exp(self.log_seconds / self.successes)
+
 
 class _Step(Struct):
-    """A limit, with the outcomes of about the last ten rounds under it."""
+    """A limit, with the successes and failures of about the last ten rounds under it."""
 
     limit: int
-    outcomes: float = 0.0
+    successes: float = 0.0
     failures: float = 0.0
 
     def add(self, ended: _Round) -> None:
-        self.outcomes = 0.9 * self.outcomes + ended.outcomes
+        self.successes = 0.9 * self.successes + ended.successes
         self.failures = 0.9 * self.failures + ended.outcomes - ended.successes
 
     def new_failures(self, lower: "Sequence[_Step]") -> float:
         """Returns how many of this step's failures neither the ``lower`` steps nor chance explain."""
-        usual_share = sum(step.failures for step in lower) / max(1, sum(step.outcomes for step in lower))
-        expected = self.outcomes * usual_share
+        usual_odds = sum(step.failures for step in lower) / max(1, sum(step.successes for step in lower))
+        expected = self.successes * usual_odds
         return self.failures - AS_FAST * expected - 3 * math.sqrt(expected)
 
 
@@ -78,6 +79,7 @@ class ConcurrencyLimit:
         self._period = 0.0
         self._raised_at: float | None = None  # while no job has ended
         self._has_outcome = False
+        self._mostly_fails = False
         self._succeeded_at = -math.inf
         self._rest = MAX_REST
         self._resting_until: list[float] = []  # a heap
@@ -89,7 +91,6 @@ class ConcurrencyLimit:
         self._round = _Round(now)
         self._usual_cost: float | None = None
         self._was_slowed = False
-        self._mostly_fails = False
         self._undone: _Step | None = None
         self._retry_at = -math.inf
 
@@ -101,10 +102,10 @@ class ConcurrencyLimit:
     def bottleneck(self) -> Bottleneck:
         if self.limit == self._ceiling:
             return Bottleneck.CEILING
-        if self._mostly_fails:
-            return Bottleneck.FAILURES
         if self._undone is not None:
             return Bottleneck.NEW_FAILURES
+        if self._mostly_fails:
+            return Bottleneck.FAILURES
         return Bottleneck.SLOWER if self._was_slowed else Bottleneck.STARTING
 
     def slots(self, now: float) -> int:
@@ -152,24 +153,26 @@ class ConcurrencyLimit:
         ended = self._round
         self._round = _Round(now)
         *lower, step = self._steps
+        self._mostly_fails = 2 * ended.successes < ended.outcomes
+        if ended.successes:
+            self._rest = min(MAX_REST, REST_FACTOR * ended.typical_seconds)
+            if self._mostly_fails and not lower:
+                return  # Compared with such a round, any number of failures would pass for usual.
         step.add(ended)
-        is_outage = not ended.successes and step.failures < step.outcomes  # This limit has worked before.
+        is_outage = not ended.successes and step.successes > 0  # This limit has worked before.
         if lower and not is_outage and step.new_failures(lower) > MAX_NEW_FAILURES:
             self._undone = self._steps.pop()
             self._retry_at = now + UNDO_SECONDS
             return
         if self._undone and now < self._retry_at and self._undone.new_failures([step]) <= MAX_NEW_FAILURES:
             self._undone = None  # The failures go on, so that step has not caused them.
-        if not ended.successes:
-            self.start_over(now)
-        self._mostly_fails = ended.successes <= MIN_SUCCESS_SHARE * ended.outcomes
         if ended.successes:
             self._judge_cost(now, ended)
+        else:
+            self.start_over(now)
 
     def _judge_cost(self, now: float, ended: _Round) -> None:
-        typical_seconds = math.exp(ended.log_seconds / ended.successes)
-        self._rest = min(MAX_REST, REST_FACTOR * typical_seconds)
-        cost = typical_seconds * ended.outcomes / ended.successes
+        cost = ended.typical_seconds
         usual = self._usual_cost or cost
         between = math.sqrt(usual * cost)
         if cost <= AS_FAST * usual:
@@ -191,8 +194,8 @@ class ConcurrencyLimit:
         self._set_limit(self.limit + (self.limit // 4 if is_careful else self.limit))
 
     def _set_limit(self, limit: int) -> None:
-        """Takes a step, and keeps the lower ones to which it may be undone: the first, and those with outcomes."""
+        """Takes a step, and keeps the lower ones to which it may be undone: the first, and those with successes."""
         limit = min(max(self._base, limit), self._ceiling)
-        self._steps[1:] = [step for step in self._steps[1:] if step.limit <= limit and step.outcomes]
+        self._steps[1:] = [step for step in self._steps[1:] if step.limit <= limit and step.successes]
         if self.limit < limit:
             self._steps.append(_Step(limit))

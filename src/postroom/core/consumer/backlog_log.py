@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from postroom.base import bottlenecks
+from postroom.base.policy.report import Bottleneck
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError
 
@@ -18,6 +19,8 @@ log = logging.getLogger("postroom")
 CHECK_INTERVAL: Final = 1.0
 FULL_CHECKS: Final = 5
 """So many checks must find all slots of a queue in use, so that a brief burst is not logged."""
+GROWING_CHECKS: Final = 20
+"""The same for a queue that is still growing, which will soon have a more useful reason."""
 REPEAT_INTERVAL: Final = 60.0
 """The least seconds between two lines about one queue."""
 
@@ -41,12 +44,12 @@ class BacklogLog:
                 log.info("the backlog of %s is held back: %s", queue.name, reason)
 
     def _due_queues(self) -> list[QueueState]:
-        """Returns the queues that have mostly been full for ``FULL_CHECKS``, and were not logged recently."""
+        """Returns the queues that have been full for long enough, and were not logged recently."""
         now = time.monotonic()
         full = [queue for queue in self._full_queues() if now >= self._quiet_until.get(queue, now)]
         self._checks -= Counter(self._checks.keys() - full)
         self._checks.update(full)
-        due = [queue for queue in full if self._checks[queue] >= FULL_CHECKS]
+        due = [queue for queue in full if self._checks[queue] >= _checks_needed(queue)]
         for queue in due:
             del self._checks[queue]
         return due
@@ -67,3 +70,8 @@ class BacklogLog:
             else:  # One long job fills a serial queue, and must not cause a stream of requests.
                 self._quiet_until[unknown[name]] = time.monotonic() + REPEAT_INTERVAL / 2
         return waiting
+
+
+def _checks_needed(queue: QueueState) -> int:
+    is_growing = queue.capacity.bottleneck in (Bottleneck.STARTING, Bottleneck.UNPROVEN)
+    return GROWING_CHECKS if is_growing else FULL_CHECKS

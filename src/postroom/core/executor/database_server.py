@@ -4,14 +4,16 @@ import logging
 import sys
 from concurrent.futures import Future
 from contextlib import closing
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from postroom.base.databases.connections import DatabaseKind
 from postroom.base.system import threads
-from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
 
 from .protocol import ConnectionCount
+
+if TYPE_CHECKING:
+    from postroom.core.outbox.database import OutboxDatabase
 
 LIBRARIES: Final = ("sqlalchemy", "psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")
 
@@ -91,7 +93,7 @@ class _Counter:
         return ConnectionCount(limit, free, self._is_pooled, busy)
 
 
-def _admits_writer(sqlite: OutboxDatabase) -> bool:
+def _admits_writer(sqlite: "OutboxDatabase") -> bool:
     """Returns whether the database is in WAL mode, once its write lock is free. The consumer takes an answer that is
     late for a no."""
     if sqlite.do("PRAGMA journal_mode")[0][0] != "wal":

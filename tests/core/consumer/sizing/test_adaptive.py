@@ -124,6 +124,32 @@ def test_a_queue_stays_below_the_size_at_which_a_partner_refuses_it(simulated):
     assert "throttled is held back: it has 8 slots, because more have brought failures" in simulated.log()
 
 
+@pytest.mark.medium
+def test_a_queue_does_not_grow_against_a_partner_that_refuses_even_its_first_size(simulated):
+    backlog(simulated, "throttled", 400)
+    start(simulated)
+    time.sleep(15)
+    assert bottleneck(simulated, "throttled").startswith("it has 8 slots, because more have brought failures")
+
+
+def test_a_declared_ceiling_holds_through_a_reload(simulated):
+    backlog(simulated, "narrow", 15)
+    worker = start(simulated)
+    simulated.until(lambda: len(simulated.ns("begin")) == 6)
+    worker.send_signal(signal.SIGHUP)
+    simulated.until(lambda: len(simulated.ns()) == 15)
+    assert most_at_once(simulated) == 3
+
+
+def test_short_jobs_are_not_charged_for_the_model_of_a_neighbour(simulated):
+    simulated.publish(KINDS[1], *[{"waits": 0.5}] * 200)
+    start(simulated, "--memory", "700MB", "--max-concurrency", "8", "--connections", "100", app=MANY)
+    time.sleep(5)
+    simulated.publish(KINDS[0], {"waits": 1, "model": 400_000_000})
+    time.sleep(2)
+    assert bottleneck(simulated, KINDS[1]).startswith("it has 8 slots, which is its ceiling")
+
+
 def test_the_log_names_what_holds_a_backlog_back_once_a_minute(simulated):
     backlog(simulated, "narrow", 300)
     simulated.publish("waits", {"seconds": 100})  # It uses its only slot, but no job waits.
@@ -342,7 +368,7 @@ def test_running_jobs_that_stay_small_let_more_start_in_a_small_container(simula
 
 
 def test_jobs_stay_within_the_limit_of_open_files(simulated):
-    simulated.machine.kernel.open_files = 256
+    simulated.machine.kernel.open_files = 512
     backlog(simulated, "waits", 200)
     backlog(simulated, "awaits", 200)
     start(simulated)

@@ -119,7 +119,12 @@ class AdaptiveSize(PoolSize):
         per_executor = 1 if profile.company >= Company.ALONE else ceiling.per_executor
         if not profile.adapts:
             return Bounds(ceiling.executors, per_executor, ceiling.total)
-        return Bounds(ceiling.executors, per_executor, min(profile.cap[0], profile.rule.slots(time.monotonic())))
+        total = min(profile.cap[0], profile.rule.slots(time.monotonic()))
+        if queue.declaration.max_concurrency is not None:
+            # It also holds through a reload. The first adjustment counts the jobs that still run the old code.
+            room = ceiling.total - queue.capacity.with_old_code if self._measure_at else 0
+            total = max(0, min(total, room))
+        return Bounds(ceiling.executors, per_executor, total)
 
     def held(self, queue: QueueState) -> int:
         profile = self._profiles.get(queue.name)
@@ -338,8 +343,10 @@ class AdaptiveSize(PoolSize):
         interval = min(1.0, now - self._measured_at)
         self._measured_at = now
         usages: defaultdict[str, Usage] = defaultdict(Usage)
+        negligible = self._resources.small_memory / 10
+        small = {name for name, each in self._active.items() if each.has_ended and each.most_memory < negligible}
         for load in self._loads.values():
-            load.meter.measure(usages)
+            load.meter.measure(usages, small)
         for name, profile in self._active.items():
             profile.measured(now, interval, usages[name])
         loads = self._loads.values()
@@ -481,12 +488,13 @@ class AdaptiveSize(PoolSize):
                 del self._active[name]
             if not profile.adapts:
                 continue
-            slots, queue.capacity.bottleneck = self._expected_slots(profile, users)
+            slots, bottleneck = self._expected_slots(profile, users)
             if is_at_rest:
                 slots = 1
             elif slots < queue.capacity.slots and now - self._shrinking_since.setdefault(name, now) < SHRINK_SECONDS:
                 continue
             self._shrinking_since.pop(name, None)
+            queue.capacity.bottleneck = bottleneck
             if slots != queue.capacity.slots:
                 queue.capacity.slots = slots
                 changed.append(queue)

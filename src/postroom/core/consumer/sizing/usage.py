@@ -86,8 +86,9 @@ class UsageMeter:
         """The executor's size without its running events, and without the most that one queue has left there."""
         return min(self._baselines.values(), default=self.size) - max(map(len, self._kept.values()), default=0)
 
-    def measure(self, usages: defaultdict[str, Usage]) -> None:
-        """Adds what this executor's events have used to the ``usages`` of their queues."""
+    def measure(self, usages: defaultdict[str, Usage], small: set[str]) -> None:
+        """Adds what this executor's events have used to the ``usages`` of their queues. The finished events of the
+        ``small`` queues have needed little memory."""
         now = time.monotonic()
         interval = max(now - self._measured_at, 1e-3)
         self._measured_at = now
@@ -100,6 +101,12 @@ class UsageMeter:
             usages[name].longest = max(usages[name].longest, *(busy.seconds for busy in events))
         samples, child_memory = self._sample(running, interval)
         self._add_cpu(samples, interval, usages)
+        # Short and small events are not charged for the growth beside a queue that is new in this executor.
+        if any(name not in small and not self._executor.workload.done[name] for name in running):
+            for name in sorted(small.intersection(running)):
+                if not usages[name].observed and not child_memory[name]:
+                    del running[name]
+                    self._baselines.pop(name, None)
         self._add_memory(running, child_memory, usages)
 
     def _sample(self, running: dict[str, list[Busy]], interval: float) -> tuple[list[_Sample], dict[str, float]]:
