@@ -16,7 +16,6 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import suppress
 
 import pika
 from msgspec import Struct
@@ -185,7 +184,7 @@ def _play(node: RabbitNode, command: str, load: Load, seconds: float) -> Played:
         first, memory = min(began for began, _ in _runs(here)), 0.0
         while (left := first + seconds - time.monotonic()) > 0:
             time.sleep(min(left, 1))
-            memory = max(memory, _memory(worker.pid))
+            memory = max(memory, processes.pss_of_tree(worker.pid))
         kill_group(worker)
         runs = [(began - first, ended - first) for began, ended in _runs(here)]
     drained = len(runs) >= times * len(load.calls)
@@ -224,14 +223,6 @@ def _runs(here: Scene) -> list[tuple[float, float]]:
     return [(float(began), float(ended)) for began, ended in map(str.split, here.effects())]
 
 
-def _memory(pid: int) -> float:
-    megabytes = 0.0
-    for member in processes.tree(pid):
-        with suppress(OSError, RuntimeError):  # The process has ended.
-            megabytes += processes.pss(member)
-    return megabytes
-
-
 def _compare_idle(result: Result, node: RabbitNode) -> None:
     worker, process_queue = (_idle_memory(node, command) for command in (WORKER, PROCESS_QUEUE))
     result.note(idle={"postroom": rounded({"mb": worker}), "process_queue": rounded({"mb": process_queue})})
@@ -244,4 +235,4 @@ def _idle_memory(node: RabbitNode, command: str) -> float:
         if not until(lambda: bool(serving_executors_of(consumer.pid)), PATIENCE):
             raise RuntimeError(f"{command} does not start:\n{here.log()[-3000:]}")
         time.sleep(3)
-        return _memory(consumer.pid)
+        return processes.pss_of_tree(consumer.pid)
