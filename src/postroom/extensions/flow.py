@@ -81,6 +81,8 @@ class DeclareFlow(AssignQueue, frozen=True):
     Args:
         queue: A ``Queue`` or a name, by default that of the function. Flows do not share a queue.
         name: The name of the flow and of its queue, instead of ``queue``.
+        group: Says which workers run the flow, with its steps and notifications, as in ``postroom worker GROUP``.
+        priority: How important the flow and its steps are beside other jobs in a full worker, from -2 to 2.
         max_attempts: A step fails permanently after this many failed attempts, including crashes.
         backoff: The longest delay before a step's first retry, in seconds. It doubles with each retry, up to an hour,
             and the actual delay is random below it.
@@ -338,4 +340,5 @@ def _declare_signals(given: DeclareFlow, name: str) -> None:
         signals.receive(name, current_attempt().messages[0], event)
 
     concurrency = given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS)
-    AssignQueue(of_signals, concurrency=concurrency)._register(receive_signal, role=QueueRole.SIGNALS)
+    for_signals = AssignQueue(of_signals, concurrency=concurrency, group=given.group, priority=given.priority)
+    for_signals._register(receive_signal, role=QueueRole.SIGNALS)

@@ -59,10 +59,10 @@ OPTIONS: Final = _by_guess(
         "@job(order_by=…)": "order_by lock",
         "@job(every=…)": "every cron crontab schedule periodic run_every interval repeat",
         "@job(keep_results=…)": "keep_results keep_result result_ttl result_expires store_results ignore_result",
-        "@job(queue=…)": "queue queue_name routing_key",
+        "@job(group=…)": "group queue queue_name routing_key",
         "@job(name=…)": "task_name actor_name",
         "@job(queue=Queue(…, rate=…)) to share a rate, or limit_by= for a rate per key": (
-            "rate_limit_key rate_key rate_limit_group rate_group rate_limiter limiter shared_rate group bucket"
+            "rate_limit_key rate_key rate_limit_group rate_group rate_limiter limiter shared_rate bucket"
         ),
         "current_job() in the function": "bind context pass_context takes_context",
         "enqueue(1, b=2), with the function's own arguments": "args kwargs",
@@ -112,6 +112,8 @@ FLAGS: Final = _by_guess(
         "--processes N": "--workers -w --num-workers --autoscale",
         "--processes N or --threads N": "--pool -P --worker-type -k",
         "--queue Q": "--queue-name",
+        "postroom worker GROUP": "--group",
+        "postroom worker --exclude NAME": "--exclude-queues -X",
         "--app MODULE, or nothing with manage.py": "-A",
         "@job(recycle_events=…)": "--max-tasks-per-child",
         "nothing instead, because every worker enqueues the scheduled jobs": "--beat -B --with-scheduler",
@@ -156,8 +158,8 @@ def option_hint(name: str, known: Collection[str]) -> str:
     """Returns the end of the error message for an unknown option: Postroom's equivalent, or a similar name among
     ``known``, the options that are valid in its place."""
     ours, spelling = our_option(name), spelling_of_option(name)
-    if ours == "queue":
-        return f": write {spelling}. Jobs that share a Queue(…, rate=…) share its rate"
+    if ours == "group":
+        return f": write {spelling} to choose the job's workers, or @job(queue=…) to share a Queue's limits"
     if ours in known:
         return f"; did you mean {ours!r}{caveat(name)}?"
     return f": write {spelling}{caveat(name)}" if spelling else did_you_mean(name, list(known))

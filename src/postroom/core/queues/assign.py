@@ -1,6 +1,7 @@
 """``@assign_queue``, which assigns a handler to a queue and validates its options."""
 
 import inspect
+import re
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
@@ -30,6 +31,7 @@ from .queue import Queue, Route
 W = TypeVar("W", bound=Callable[..., Any])
 
 DEFAULT_TIMEOUT = 300.0
+_GROUP_NAME = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
 
 
 class HandlerKind(StrEnum):
@@ -74,6 +76,8 @@ class Options(Struct, frozen=True, kw_only=True):
     burst: tuple[float, float] = (120.0, 240.0)
     steady: tuple[float, float] = (30.0, 60.0)
     max_concurrency: int | None = None
+    group: str | None = None
+    priority: int = 0
 
     def check_size(self, queue: str) -> None:
         """Raises DeclarationError if the options both fix the queue's size and leave it to the worker."""
@@ -188,6 +192,8 @@ class AssignQueue(_OtherOptions, frozen=True):
             ``process_queue --processes``, its product with ``concurrency`` is an upper bound, and a queue that
             declares neither may use the whole pool.
         max_concurrency: It is refused here, because only jobs and flows grow by themselves. Use ``concurrency``.
+        group: A name by which ``postroom worker`` and other commands select this queue together with others.
+        priority: -2 to 2. A full worker prefers the queues with a higher priority, and starves none.
         dedicated: The queue gets its own executor, and its own program in the files of ``postroom deploy``.
         thread_safe: False runs each event alone in its process, and a plain function on the main thread. Use it for
             pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
@@ -278,6 +284,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         route = route or _queue_for(self.queue, target)
         queue = route.queue
         options = self.in_seconds()
+        _check_group_and_priority(queue.name, options)
         _check(queue.name, kind, options)
         if options.max_concurrency is not None and not getattr(target, "is_job", False):
             raise DeclarationError(
@@ -482,6 +489,20 @@ def _payload_type(target: Any) -> Any:
                 payload = get_args(base)[0]
                 return Any if isinstance(payload, TypeVar) else payload
     return Any
+
+
+def _check_group_and_priority(name: str, options: Options) -> None:
+    group, priority = options.group, options.priority
+    if group is not None and not (isinstance(group, str) and _GROUP_NAME.fullmatch(group)):
+        raise DeclarationError(
+            f"queue {name!r}: group is {group!r:.120}; give one name of up to 100 letters, digits, '_', '.' and '-',"
+            " which does not begin with '.' or '-'"
+        )
+    if not isinstance(priority, int) or abs(priority) > h.MAX_PRIORITY:
+        raise DeclarationError(
+            f"queue {name!r}: priority is {priority!r:.80}; give a whole number from -2 to 2, where 2 is the most"
+            " important"
+        )
 
 
 def _check(name: str, kind: HandlerKind, options: Options) -> None:

@@ -32,6 +32,8 @@ R_co = TypeVar("R_co", covariant=True)
 class JobOptions(QueueOptions[dict[str, Any]], total=False):
     """The options of ``Queue``, and those of ``assign_queue`` that apply to a function."""
 
+    group: str | None
+    priority: int
     queue: Queue[Any] | str | None
     timeout: float | timedelta | None
     concurrency: int | None
@@ -95,6 +97,10 @@ def job(name: Any = None, **options: Any) -> Any:
         name: The name of the job and of its own queue, by default that of the function.
 
     Other Parameters:
+        group: Says which workers run the job: ``postroom worker low`` serves the group ``"low"``, and ``--exclude
+            low`` everything else. The job keeps its own queue and all its options.
+        priority: How important this job is beside other jobs, from -2 to 2. The default is 0. A full worker gives
+            most starts to the higher ones, and starves none. A call's ``priority`` only orders the job's own queue.
         queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
             the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
             limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
@@ -121,7 +127,7 @@ def job(name: Any = None, **options: Any) -> Any:
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
         fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
             be combined with ``limit_by``.
-        priorities: The jobs may have any ``priority``. A key or a limit allows that anyway.
+        priorities: The calls may have any ``priority``. A key or a limit allows that anyway.
         order_by: A key. Jobs with the same key run one at a time, in the order in which they were enqueued. The later
             ones wait while a failed job is retried. It cannot be combined with ``unique_by``.
         unique_by: A key. Of the waiting jobs with the same key, only one runs. Without ``limit_by``, the key also

@@ -32,6 +32,9 @@ _OF_THE_JOB: Final = (
 """The options of ``Queue`` that each job may set for itself."""
 _PER_EVENT: Final = ("timeout", "once", "keep_results")
 """The options of a handler in which the jobs of a queue may differ. The others describe the executors."""
+_NOT_INHERITED: Final = ("group", "priority")
+"""Each job must give these options itself, so that one job's declaration never moves or demotes another."""
+_USE_A_GROUP: Final = "If the queue only says which workers run the job, write group= instead of queue="
 _DEFAULTS: Final = AssignQueue("").in_seconds()
 
 
@@ -81,11 +84,13 @@ def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> N
     what = f"job {job!r} shares the queue {queue.name!r}"
     for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB}:
         raise DeclarationError(
-            f"{what}, so {option} applies to all its jobs: write Queue({queue.name!r}, {option}=…), and pass that"
+            f"{what}, so {option} applies to all its jobs: write Queue({queue.name!r}, {option}=…), and pass that. "
+            f"{_USE_A_GROUP}"
         )
     if options.get("every") is not None:
         raise DeclarationError(
-            f"{what}, and a schedule needs a queue of its own: schedule another job that enqueues this one"
+            f"{what}, and a schedule needs a queue of its own. {_USE_A_GROUP}. Otherwise schedule another job that "
+            "enqueues this one"
         )
     if queue.unique:
         raise DeclarationError(
@@ -103,7 +108,7 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
     if not known.jobs:
         raise DeclarationError(
             f"queue {queue!r} has a handler already, {known.where} at {known.place}, so job {name!r} cannot share "
-            "it: declare a Queue, and give it as queue= to each job"
+            f"it: declare a Queue, and give it as queue= to each job. {_USE_A_GROUP}"
         )
     if (same := known.jobs.get(name)) is not None and same.place.conflicts_with(job.place):
         raise DeclarationError(
@@ -114,8 +119,15 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
     for its, each in others.items():
         if each.kind.is_async != job.kind.is_async:
             raise DeclarationError(
-                f"the jobs {its!r} and {name!r} share the queue {queue!r}, so both must be async, or neither"
+                f"the jobs {its!r} and {name!r} share the queue {queue!r}, so both must be async, or neither. "
+                f"{_USE_A_GROUP}"
             )
+        for option in _NOT_INHERITED:
+            if getattr(each.options, option) != getattr(job.options, option):
+                raise DeclarationError(
+                    f"the jobs {its!r} and {name!r} share the queue {queue!r}, so give both the same {option}. "
+                    f"{_USE_A_GROUP}"
+                )
     return others
 
 
@@ -160,7 +172,7 @@ def _common(queue: Queue[Any], option: str, jobs: dict[str, Assignment]) -> Any:
         if value != given[0][1]:
             raise DeclarationError(
                 f"the jobs of queue {queue.name!r} share its {option}, and {given[0][0]!r} gives {given[0][1]!r} "
-                f"while {name!r} gives {value!r}: give the same value, or give it to only one of them"
+                f"while {name!r} gives {value!r}: give the same value, or give it to only one of them. {_USE_A_GROUP}"
             )
     return given[0][1] if given else default
 
