@@ -55,8 +55,18 @@ def test_a_given_number_of_connections_includes_the_reserve(connections):
 
 
 def test_threads_stay_within_half_of_what_the_system_allows():
-    assert budgets.thread_limits(None) == budgets.thread_limits(60_000) == budgets.THREADS
-    assert budgets.thread_limits(256).urgent == 128
+    assert budgets.most_threads(None) == budgets.most_threads(60_000) == budgets.THREADS
+    assert budgets.most_threads(256).urgent == pytest.approx(128)
+
+
+def test_a_worker_that_lags_starts_fewer_jobs_beside_its_long_ones_and_recovers():
+    limits = most = budgets.THREADS
+    for _ in range(20):
+        limits = budgets.thread_limits(most, limits, running=limits.growth, running_long=100, lag=1)
+    assert (limits.growth, limits.urgent) == (108, most.urgent)
+    for _ in range(12):
+        limits = budgets.thread_limits(most, limits, running=limits.growth, running_long=100, lag=0.01)
+    assert limits == most
 
 
 @pytest.mark.parametrize(

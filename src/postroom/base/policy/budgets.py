@@ -43,6 +43,8 @@ THREADS: Final = Limits(320, 352, 376, 384)
 """For plain jobs. Several queues at the default ceiling leave others room to grow."""
 TASKS: Final = Limits(1024, 1088, 1136, 1152)
 """For async jobs."""
+MAX_LAG: Final = 0.15
+"""A worker whose timers are later than so many seconds cannot keep up with its jobs."""
 FILES_PER_JOB: Final = 16
 """How many of a process's open files each job is charged."""
 
@@ -136,12 +138,28 @@ class Budget:
         return math.floor(amount / cost + 1e-6)
 
 
-def thread_limits(allowed: int | None) -> Limits:
-    """Returns the limits for synchronous jobs, if the system allows so many threads and processes. Half of these are
-    left to the jobs' subprocesses and to other programs."""
+def most_threads(allowed: int | None) -> Limits:
+    """Returns the highest limits for plain jobs, if the system allows so many threads and processes. Half of these
+    are left to the jobs' subprocesses and to other programs."""
     if allowed is None or allowed / 2 >= THREADS.urgent:
         return THREADS
-    return given_limits(max(BASE, allowed // 2))
+    return THREADS.times(max(2 * BASE, allowed / 2) / THREADS.urgent)
+
+
+def thread_limits(most: Limits, previous: Limits, running: float, running_long: float, lag: float) -> Limits:
+    """Returns the limits for plain jobs, after the worker's timer has been late by ``lag`` seconds.
+
+    On a machine that is too busy for the worker itself, further jobs only delay all others, urgent ones too. So the
+    limits fall by a quarter then, and otherwise rise by a tenth. Long jobs keep no worker busy, so they do not count.
+    """
+    if lag > MAX_LAG:
+        short = min(previous.growth, running) - running_long
+        growth = running_long + max(BASE, short * 3 / 4)
+    else:
+        growth = max(running_long + BASE, previous.growth * 1.1)
+    if growth >= most.growth:
+        return most
+    return most.times(growth / most.growth)._replace(urgent=most.urgent)
 
 
 def core_limits(cores: int, used_by_long: float) -> Limits:

@@ -2,6 +2,7 @@
 
 import logging
 import random
+import time
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any
@@ -469,11 +470,12 @@ class ExecutorPool:
 
     def _check_soon(self) -> None:
         if "check" not in self._timers:
-            self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+            due = time.monotonic() + CHECK_INTERVAL
+            self._timers.at("check", CHECK_INTERVAL, lambda: self._check_executors(lag=time.monotonic() - due))
 
-    def _check_executors(self) -> None:
+    def _check_executors(self, lag: float) -> None:
         if self.serving:
-            self._resize()
+            self._resize(lag)
             Rebalancer(self._size, self._dispatcher, self._members, self._deliveries).run()
         self._end_replaced()
         for executor in self._all_executors():
@@ -486,10 +488,10 @@ class ExecutorPool:
             if executor.stopping and not needs_no_successor:
                 self._retire(executor)  # The pool's other events need not wait for its end.
 
-    def _resize(self) -> None:
+    def _resize(self, lag: float) -> None:
         """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
         processes = self._size.processes
-        for queue in self._size.adjust(self._executors.load_outside(self._all_executors())):
+        for queue in self._size.adjust(lag, self._executors.load_outside(self._all_executors())):
             self._deliveries.adapt(queue)
         if self._size.processes > processes:
             self.start()

@@ -18,6 +18,7 @@ from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy import budgets
 from postroom.base.policy.budgets import Budget, Claim
 from postroom.base.policy.report import Bottleneck
+from postroom.base.system import container
 from postroom.base.wire import headers as h
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
@@ -61,6 +62,9 @@ class AdaptiveSize(PoolSize):
         self._cores = resources.cores
         declared = [self.ceiling(queue).total for queue in queues if not is_elastic(queue)]
         self.threads = int(budgets.THREADS.urgent) + sum(total for total in declared if total > 1)
+        self._most_threads = budgets.most_threads(container.max_threads())
+        self._thread_budget = Budget(Bottleneck.THREADS, self._most_threads)
+        self._task_budget = Budget(Bottleneck.THREADS, budgets.TASKS)
         self._process_budget = Budget(Bottleneck.PROCESSES, budgets.process_limits(self._cores))
         self._core_budget = Budget(Bottleneck.CORES, budgets.core_limits(self._cores, 0), is_shareable=True)
         self._known: dict[str, QueueState] = {}  # including queues that have moved to another pool
@@ -308,9 +312,13 @@ class AdaptiveSize(PoolSize):
 
     # Ten times a second
 
-    def adjust(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
         now = time.monotonic()
         self.count_slots()
+        threads = self._thread_budget
+        threads.limits = budgets.thread_limits(
+            self._most_threads, threads.limits, threads.used, threads.used_by_long, lag
+        )
         if now >= self._measure_at:
             cpu_time = time.thread_time()
             self._measure(now)
@@ -373,6 +381,8 @@ class AdaptiveSize(PoolSize):
         if profile.company >= Company.ALONE:
             cores += profile.cpu
             profile.charges.append(Charge(self._process_budget, 1))
+        else:
+            profile.charges.append(Charge(self._task_budget if profile.is_async else self._thread_budget, 1))
         if cores >= MIN_CORES:
             profile.charges.append(Charge(self._core_budget, cores))
         profile.cap = min(self._resources.caps(profile) + self._caps(profile), key=itemgetter(0))

@@ -103,7 +103,7 @@ class FixedSize(PoolSize):
         able = [executor for executor in self._members if executor.accepts_events]
         return [spread(executor, queue, self.threads - self._busy_threads(executor)) for executor in able]
 
-    def adjust(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
         """Gives each busy queue the slots that it can expect: those that it holds plus the free ones, or its fair
         share if that is more."""
         self.count_slots()

@@ -219,7 +219,12 @@ class QueueProfile:
 
     def fits(self, claim: Claim) -> bool:
         """Returns whether ``room`` is positive."""
-        return all(self._room_in(charge, claim) > 0 for charge in self.charges)
+        for index, charge in enumerate(self.charges):
+            if self._room_in(charge, claim) <= 0:
+                # This budget will probably refuse the next time too, so it is asked first.
+                self.charges.insert(0, self.charges.pop(index))
+                return False
+        return True
 
     def _room_in(self, charge: Charge, claim: Claim) -> float:
         room = charge.budget.room(charge.cost, claim, self.queue.name)

@@ -1,4 +1,4 @@
-"""The memory, threads, open files and database connections of a worker, which all its adaptive pools share."""
+"""The memory, open files and database connections of a worker, which all its adaptive pools share."""
 
 import logging
 import math
@@ -42,8 +42,6 @@ class Resources:
         self._memory = Budget(Bottleneck.MEMORY)
         self._unproven = Budget(Bottleneck.UNPROVEN)
         self._connections = Budget(Bottleneck.CONNECTIONS)
-        self._threads = Budget(Bottleneck.THREADS, budgets.thread_limits(container.max_threads()))
-        self._tasks = Budget(Bottleneck.THREADS, budgets.TASKS)
         self._files = Budget(Bottleneck.OPEN_FILES)
         if flags.open_files is not None:
             self._files.limits = budgets.given_limits(flags.open_files // budgets.FILES_PER_JOB)
@@ -114,8 +112,7 @@ class Resources:
         if profile.uses_database:
             is_unlikely = profile.has_run_without_database and self._database is not DatabaseKind.UNBOUND
             charges.append(Charge(self._connections, 1, exempt=1 if is_unlikely else 0))
-        if profile.company < Company.ALONE:
-            charges.append(Charge(self._tasks if profile.is_async else self._threads, 1))
+        if profile.company < Company.ALONE and self._flags.open_files is not None:
             charges.append(Charge(self._files, 1))
         if self._capacity == math.inf:
             return charges

@@ -144,9 +144,10 @@ class PoolSize(ABC):
         """Whether ``adjust`` must be called even while no executor has events."""
         return False
 
-    def adjust(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
         """Updates ``processes`` and the slots of the queues, and returns the queues whose prefetch may have to
-        change. The pool calls it ten times a second. ``with_old_code`` counts other pools' events by their queues."""
+        change. The pool calls it ten times a second, and this call is late by ``lag`` seconds. ``with_old_code``
+        counts the events in other pools' executors by their queues."""
         return []
 
     def isolate(self, queue: QueueState) -> bool:
