@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.values import ANY
-from postroom.errors import BrokerError, JobFailed, PostroomError, ResultTimeout
+from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Route, current
 from postroom.extensions.result_wait import ResultWait
 from postroom.extensions.results.output_rows import PAGE_SIZE, Batch, Entry, OutputRows, Restart
@@ -64,8 +64,6 @@ class Output:
     def __iter__(self) -> Iterator[Chunk]:
         refuse_on_a_loop("a for loop over output", "its chunks with async for")
         reading = self._begin()
-        if current().test_relay is not None:
-            reading.run_handlers()
         while not reading.is_over:
             if reading.needs_check:
                 reading.check()
@@ -82,11 +80,9 @@ class Output:
         import asyncio
 
         reading = await asyncio.to_thread(self._begin)
-        if (test := current().test_relay) is not None:
-            await test.call_in_thread(reading.run_handlers)
         while not reading.is_over:
             if reading.needs_check:
-                await asyncio.to_thread(reading.check)
+                await current().workers.call_in_thread(reading.check)
             try:
                 page = await reading.rows.page_async(reading.item)
             except BrokerError as error:
@@ -128,22 +124,16 @@ class _Reading:
             return True
         return not (self._has_ended or self._has_more) and time.monotonic() - self._last_check >= END_CHECK_INTERVAL
 
-    def run_handlers(self) -> None:
-        try:
-            self._wait.run_in_test()
-        except (JobFailed, ResultTimeout) as error:
-            self._failure = error
-        self._has_ended = True
-
     def check(self) -> None:
         """Finds out whether the event has ended. The first call also loads the restarts."""
         now = time.monotonic()
+        self._check_end(now)
         if self._last_check == 0:
             for restart in self.rows.restarts():
                 self._note_restart(restart)
         self._last_check = now
-        if self._has_ended:
-            return
+
+    def _check_end(self, now: float) -> None:
         try:
             self._has_ended = self._wait.has_succeeded()
             if not self._has_ended and now - max(self._last_chunk, self._last_lookup) >= UNKNOWN_TIMEOUT:

@@ -75,10 +75,9 @@ class ResultWait:
             )
         self._began = time.monotonic()
         self._history_read = self._began
+        self._have_jobs_run = False
 
     def wait(self) -> Any:
-        if current().test_relay is not None:
-            return self._value(self.run_in_test())
         while (row := self._poll()) is None:
             time.sleep(self._pause())
         return self._value(row)
@@ -86,23 +85,9 @@ class ResultWait:
     async def wait_async(self) -> Any:
         import asyncio
 
-        if (test := current().test_relay) is not None:
-            return await test.call_in_thread(self.wait)
-        while (row := await asyncio.to_thread(self._poll)) is None:
+        while (row := await current().workers.call_in_thread(self._poll)) is None:
             await asyncio.sleep(self._pause())
         return self._value(row)
-
-    def run_in_test(self) -> StoredOutcome:
-        """Returns the event's row in a test, after running the handlers if it has not ended. Raises ResultTimeout at
-        once if it has still not ended, because waiting would change nothing."""
-        test = current().test_relay
-        assert test is not None
-        if self._look(is_last=False) is None:
-            self._refuse_own_queue()
-            test.run_handlers()
-        row = self._look(is_last=True)
-        assert row is not None
-        return row
 
     def has_succeeded(self) -> bool:
         """Polls once. Raises JobFailed if the event has ended in another way."""
@@ -123,14 +108,17 @@ class ResultWait:
         is_last = time.monotonic() - self._began >= self._timeout
         results(self._queue)  # raises Unsupported if there is no table, which waiting would not change
         try:
-            row = self._look(is_last)
+            if (row := self._look(is_last=False)) is not None:
+                return row
+            if not is_last:
+                self._refuse_own_queue()
+            self._have_jobs_run = current().workers.catch_up()
+            if is_last or self._have_jobs_run:
+                return self._look(is_last=True)
         except BrokerError as error:
             if error.permanent or is_last:
                 raise
-            return None
-        if row is None:
-            self._refuse_own_queue()
-        return row
+        return None
 
     def _pause(self) -> float:
         waited = time.monotonic() - self._began
@@ -187,7 +175,7 @@ class ResultWait:
         return ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(facts)}")
 
     def _when(self) -> str:
-        return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's jobs have run"
+        return "after the test's jobs have run" if self._have_jobs_run else f"after {self._timeout:g} s"
 
     def _refuse_own_queue(self) -> None:
         if (attempt := running.get()) is not None and self._queue in (attempt.queue, owning_queue(attempt.queue)):

@@ -8,7 +8,6 @@ connection to MariaDB or MySQL needs the outbox's table and the setting ``outbox
 neither publishes in a session nor binds one to a connection, ``once=True`` uses the bound engine.
 """
 
-import asyncio
 import logging
 import threading
 from collections.abc import Callable, Sequence
@@ -19,10 +18,8 @@ from postroom.base.system.libraries import imported
 from postroom.core.outbox.rows import Row, Transaction
 from postroom.core.publish.publish import deliver
 from postroom.core.queues.deleted_events import cancel_now
-from postroom.core.runtime.handler_loop import awaited_here
 from postroom.core.runtime.runtime import broker
 
-from .application import django_is_used
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher
 from .handed_over import HandedOver
 from .write import Write
@@ -38,9 +35,8 @@ T = TypeVar("T")
 class Commits:
     """Implements ``runtime.database.TestRelay``. Any thread may use it."""
 
-    def __init__(self, run_handlers: Callable[[], None], commit: Callable[[], None]) -> None:
+    def __init__(self, commit: Callable[[], None]) -> None:
         self.commit = commit
-        self.run_handlers = run_handlers
         self._lock = threading.RLock()
         self._writes: list[Write] = []
         self._at_end = ExitStack()
@@ -73,15 +69,6 @@ class Commits:
 
     def on_loop(self, act: Callable[[], T]) -> T:
         return self._of_sqlalchemy().on_loop(act)
-
-    async def call_in_thread(self, act: Callable[[], T]) -> T:
-        """Calls a function on another thread, which in Django is the one that has the test's transaction."""
-        with awaited_here():
-            if django_is_used():
-                from asgiref.sync import sync_to_async
-
-                return await sync_to_async(act)()
-            return await asyncio.to_thread(act)
 
     def publish(self) -> None:
         """Publishes everything that has been committed. Raises OutboxError."""

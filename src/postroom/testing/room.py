@@ -6,9 +6,8 @@ A child process of the test cannot reach them, so its publish raises SettingsErr
 
 import asyncio
 import os
-import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar, overload
 
@@ -22,7 +21,6 @@ from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue, QueueLike
-from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import CHILD_OF_A_TEST, Runtime, current, override, swap
 from postroom.errors import NoReply, PostroomError, SettingsError
 from postroom.live.outcomes import OUTCOME
@@ -36,6 +34,7 @@ from .drained import Drained
 from .fault_mode import Faults
 from .faulty_drain import FaultyDrain
 from .transaction import TestTransaction
+from .workers import InlineWorkers
 
 P = TypeVar("P")
 
@@ -71,8 +70,8 @@ class PostroomFixture:
         self._outcomes: list[Outcome] = []
         self._revoked: list[str] = []
         self._transaction = TestTransaction()
-        self.commits = Commits(self._run_handlers, self._commit)
-        self._running_handlers = threading.Lock()
+        self.commits = Commits(self._commit)
+        self._workers = InlineWorkers(partial(self.drain, raises=False))
         self._pid = os.getpid()
 
     @overload
@@ -156,14 +155,7 @@ class PostroomFixture:
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """Runs the jobs like ``drain``, for async tests. Async jobs and lifespans run on the caller's event
         loop. Other jobs run on another thread: in Django on the one that has the test's transaction."""
-        return await self.commits.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
-
-    def _run_handlers(self) -> None:
-        """Drains the queues for a caller of ``result``, without raising handlers' exceptions. Callers hold a lock, so
-        that no handler is still running when one returns. A handler skips the lock, because it is inside a drain
-        already."""
-        with self._running_handlers if running.get() is None else nullcontext():
-            self.drain(raises=False)
+        return await self._workers.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
     def answer(self, queue: str, identity: str) -> None:
         """Drains ``queue`` now, to answer the tested code's request with the id ``identity``. An exception of the
@@ -241,7 +233,7 @@ def open_room() -> Iterator[Room]:
     broker.asked, broker.published = _room.answer, _room.record
     # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
     real = current()
-    swap(_Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.commits))
+    swap(_Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.commits, _room._workers))
     try:
         try:
             yield _room

@@ -7,4 +7,5 @@
 - ``extensions``: which extensions a process has, and when a built-in one is loaded.
 - ``attempt``: one run of a handler, as extensions and ``current_event()`` see it.
 - ``database``: what Postroom needs from the application's database.
+- ``workers``: who runs the jobs, which a test replaces.
 """

@@ -160,9 +160,3 @@ class TestRelay(Protocol):
 
     def commit(self) -> None:
         """Publishes what the test has committed, and acts as if the transaction of Django's TestCase had too."""
-
-    def run_handlers(self) -> None:
-        """Drains the test's queues for a caller that waits for a result. It raises no exception of a handler."""
-
-    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
-        """Calls a blocking function from an async test, on a thread where it may call ``run_handlers``."""

@@ -25,6 +25,7 @@ from .database import ApplicationDatabase, TestRelay
 from .extension import Extension
 from .extensions import Extensions
 from .registry import Registry
+from .workers import Workers
 
 IMPORT_TIMEOUT: Final = 60.0
 """Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter. It is far more
@@ -52,12 +53,14 @@ class Runtime:
         extensions: Extensions,
         clock: Callable[[], float] = time.time,
         test_relay: TestRelay | None = None,
+        workers: Workers | None = None,
     ) -> None:
         self.configuration = configuration
         self.registry = registry
         self.extensions = extensions
         self.clock = clock
         self.test_relay = test_relay
+        self.workers = workers or Workers()
         self._brokers: dict[int, tuple[Broker, float]] = {}  # by the version of the configuration
         self._without_transactions = -1  # the version for which ``transactions`` has found none
 
@@ -69,7 +72,7 @@ class Runtime:
     def copy(self) -> "Runtime":
         """Returns a runtime in the same state, whose settings, declarations and extensions change independently."""
         parts = copy.copy(self.configuration), self.registry.copy(), self.extensions.copy()
-        return Runtime(*parts, self.clock, self.test_relay)
+        return Runtime(*parts, self.clock, self.test_relay, self.workers)
 
     def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
         """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the

@@ -120,12 +120,8 @@ async def afind_jobs(
     timeout: float | timedelta = 10.0,
 ) -> FoundJobs:
     """Finds jobs like ``find_jobs``, from async code."""
-    import asyncio
-
     find = partial(find_jobs, queue, arguments, states=states, limit=limit, timeout=timeout)
-    if (test := runtime.current().test_relay) is not None:
-        return await test.call_in_thread(find)
-    return await asyncio.to_thread(find)
+    return await runtime.current().workers.call_in_thread(find)
 
 
 class _Finder:

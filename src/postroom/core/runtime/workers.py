@@ -1,0 +1,22 @@
+"""Who runs the jobs, as seen by code that enqueues them or waits for them."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class Workers:
+    """Workers are other processes, which need no help from the caller. ``postroom.testing`` replaces this object,
+    because a test has to run its jobs itself."""
+
+    def catch_up(self) -> bool:
+        """Lets the jobs run, for a caller that waits for one. Returns whether all have run, so that waiting would
+        change nothing. It raises no exception of a job."""
+        return False
+
+    async def call_in_thread(self, act: Callable[[], T]) -> T:
+        """Calls a blocking function on a thread where it may call ``catch_up``."""
+        import asyncio
+
+        return await asyncio.to_thread(act)
