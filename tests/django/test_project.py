@@ -104,6 +104,15 @@ def test_its_tests_by_djangos_runner(site: Site) -> None:
     assert "Ran 11 tests" in ended.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [1, 2])
+def test_the_eager_runner_makes_every_test_eager(site: Site, processes: int) -> None:
+    runner = "--testrunner=postroom.testing.django.EagerRunner"
+    ended = site.python("manage.py", "test", "-p", "check_eager.py", runner, f"--parallel={processes}")
+    assert ended.returncode == 0, ended.stderr
+    assert "Ran 14 tests" in ended.stderr
+
+
 def test_process_queue(migrated: Site) -> None:
     """The current folder is not the project's: a module there hides neither Python's nor the project's."""
     (migrated.data / "email.py").write_text("1 / 0")

@@ -336,6 +336,17 @@ def release_unchanged() -> None:
             publish()
 
 
+def release_after_commit() -> None:
+    """Publishes the held events that depend on no write, of the caller's sessions that have committed before and have
+    not begun another transaction explicitly."""
+    for use in [use for use in list(_held) if use.committed]:
+        holding = _held.get(use)
+        if holding is None or not holding.events or holding.writes.is_explicit():
+            continue
+        if use in sessions.candidates(holding.events[0].binding) and (publish := scope_ended(use)) is not None:
+            publish()
+
+
 def _dependence(holding: _Holding, may_ask: bool = True) -> dict[Held, bool | None]:
     """Returns for each held event whether it depends on uncommitted writes, or None if that cannot be known. Without
     ``may_ask``, the database is not queried."""

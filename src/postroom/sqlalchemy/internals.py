@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection, Engine, util
-from sqlalchemy.orm import Session
+from sqlalchemy import Connection, Engine, Transaction, util
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.session import _sessions
 from sqlalchemy.util import concurrency
 
@@ -180,6 +180,16 @@ def connections_of(session: Session) -> dict[Connection, bool]:
     transaction = session.get_transaction()
     found = () if transaction is None else list(transaction._connections.values())
     return {connection: not is_own for connection, _, _, is_own in found}
+
+
+# Eager tests run their jobs after these methods, which ``testing/commit_hooks.py`` wraps. No event comes late enough.
+
+TRANSACTION_ENDS: Final[tuple[tuple[Any, str], ...]] = (
+    (SessionTransaction, "commit"),
+    (SessionTransaction, "__exit__"),
+    (Transaction, "commit"),
+    (Transaction, "__exit__"),
+)
 
 
 # Flask-SQLAlchemy

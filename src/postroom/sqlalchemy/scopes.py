@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from functools import partial
 from typing import Any
 
-from postroom.extend import Attempt, Handler
+from postroom.extend import Attempt, Handler, current
 
 from . import event_sessions, held, sessions
 from .blocking import call_on_session, in_thread
@@ -111,6 +111,7 @@ def settle(scope: Scope, how: Settle) -> None:
     for use in _holders(scope):
         if (publish := how(use)) is not None:
             publish()
+            current().workers.after_enqueue()
 
 
 async def asettle(scope: Scope, how: Settle) -> None:
@@ -118,6 +119,7 @@ async def asettle(scope: Scope, how: Settle) -> None:
     for use in _holders(scope):
         if (publish := await call_on_session(use.session(), partial(_settle, how, use))) is not None:
             await in_thread(publish)
+        await current().workers.after_enqueue_async()
 
 
 def _settle(how: Settle, use: Use) -> held.Publish:

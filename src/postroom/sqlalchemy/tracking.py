@@ -8,7 +8,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
 from postroom.base.system.libraries import imported
-from postroom.extend import wake_after_session
+from postroom.extend import current, wake_after_session
 
 from . import event_sessions, held, internals
 from .blocking import call_blocking
@@ -81,6 +81,7 @@ def _close(session: Session, close: Callable[[], None]) -> None:
         session.info.pop(_CLOSING, None)
         if publish is not None:
             call_blocking(publish)
+            current().workers.after_enqueue()
 
 
 def _transaction_created(session: Session, transaction: SessionTransaction) -> None:

@@ -71,11 +71,15 @@ class Commits:
         return self._of_sqlalchemy().on_loop(act)
 
     def publish(self) -> None:
+        """Publishes what has been committed, and what sessions hold since their commit. Raises OutboxError."""
+        self.publish_committed()
+        if (held := imported("postroom.sqlalchemy.held")) is not None:
+            held.release_unchanged()
+
+    def publish_committed(self) -> None:
         """Publishes everything that has been committed. Raises OutboxError."""
         self.publish_watched()
         self._mysql.publish()
-        if (held := imported("postroom.sqlalchemy.held")) is not None:
-            held.release_unchanged()
 
     def publish_watched(self) -> None:
         """Publishes the writes that the watchers have seen committed, in the order of their commits. It uses no

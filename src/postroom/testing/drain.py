@@ -19,7 +19,7 @@ from postroom.core.consumer.log import Log
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
-from postroom.core.executor.protocol import Failed, QueueDeclaration
+from postroom.core.executor.protocol import Done, Failed, QueueDeclaration
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.history.recorder import Recorder, RecordOptions
 from postroom.core.history.store import store_of
@@ -46,16 +46,25 @@ class NotConsumed(PostroomError):
 
 class Drain(InlineConsumer):
     """Runs the handlers once until the queues, or the queue ``only``, are empty. Calls ``commit`` after each run.
-    Without ``timeouts``, the timers of flows' waits are held back."""
+    Without ``timeouts``, the timers of flows' waits are held back. With ``is_eager``, a job that fails is buried
+    at once and the others still run, so that nothing is left for an unrelated enqueue to run."""
 
     def __init__(
-        self, broker: MemoryBroker, raises: bool, commit: Callable[[], None], only: str | None, timeouts: bool
+        self,
+        broker: MemoryBroker,
+        raises: bool,
+        commit: Callable[[], None],
+        only: str | None,
+        timeouts: bool,
+        *,
+        is_eager: bool = False,
     ) -> None:
         self.broker = broker
         self.drained = Drained()
         self._raises = raises
         self._commit = commit
         self._only = only
+        self._is_eager = is_eager
         self._held: list[tuple[str, QueuedEvent]] | None = None if timeouts else []  # the timers of waits
         self._existing: list[str] = []  # queues in the broker
         self._runs = 0
@@ -149,6 +158,8 @@ class Drain(InlineConsumer):
                 self.drained.retried += 1
             elif outcome.kind in ERRORS:
                 self.drained.failed += 1
+        if self._is_eager:
+            outcomes = [(events, _without_retry(outcome), error) for events, outcome, error in outcomes]
         super().settle(outcomes)
         if (existing := self.broker.queues()) != self._existing:
             self._existing = existing
@@ -183,10 +194,17 @@ class Drain(InlineConsumer):
             self._fail(errors[0])
 
     def _fail(self, error: BaseException) -> None:
-        """Ends the drain. The first error is raised when the events that have run are settled."""
+        """Ends the drain, unless it is eager. The first error is raised when the events that have run are settled."""
         if self._error is None:
             self._error = error
-        self.stop()
+        if not self._is_eager or isinstance(error, KeyboardInterrupt):
+            self.stop()
+
+
+def _without_retry(outcome: Done | Failed) -> Done | Failed:
+    if isinstance(outcome, Failed) and outcome.kind in (FailureKind.FAILED, FailureKind.NEWER):
+        return structs.replace(outcome, kind=FailureKind.FAILED, max_attempts=1)
+    return outcome
 
 
 class _SilentLog(Log):

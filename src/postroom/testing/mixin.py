@@ -18,7 +18,21 @@ class PostroomMixin:
     Put it before the TestCase: ``class InviteTests(PostroomMixin, TestCase)``. The transaction of Django's TestCase
     never commits. So ``published`` and ``drain`` do what the commit would do. The methods are those of the pytest
     fixture ``postroom``.
+
+    With ``eager = True``, a job runs as soon as it is enqueued, or its transaction commits. Set it on the class, or
+    on ``self`` in a test. The default, None, follows the suite.
     """
+
+    eager: bool | None = None
+
+    if not TYPE_CHECKING:  # a type checker would accept every name
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(name, value)
+            if name == "eager" and isinstance(value, bool):
+                from .room import set_eager
+
+                set_eager(value)
 
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:
         """Runs the test with empty in-memory queues in place of the broker. ``setUp`` cannot do that, because tests
@@ -28,7 +42,9 @@ class PostroomMixin:
             return super().run(result)  # type: ignore[misc,no-any-return]
         from .room import open_room
 
-        with open_room():
+        with open_room() as room:
+            if isinstance(self.eager, bool):
+                room.eager = self.eager
             return super().run(result)  # type: ignore[misc,no-any-return]
 
     def published(self, queue: "QueueLike") -> list[Any]:

@@ -1,4 +1,4 @@
-"""The pytest plugin: the fixture ``postroom``, and the simulated faults of a failing test."""
+"""The pytest plugin: the fixture ``postroom``, eager tests, and the simulated faults of a failing test."""
 
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Any
@@ -13,6 +13,32 @@ if TYPE_CHECKING:
     from .room import PostroomFixture
 
 
+EAGER = "postroom_eager"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addini(EAGER, "run Postroom's jobs as soon as a test enqueues them", type="bool", default=False)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", f"{EAGER}(enabled=True): run Postroom's jobs as soon as they are enqueued")
+
+
+@pytest.fixture(autouse=True)
+def _postroom_eager(request: pytest.FixtureRequest) -> None:
+    """Gives an eager test the fixture ``postroom``, whether or not it asks for it."""
+    marker = request.node.get_closest_marker(EAGER)
+    is_eager = request.config.getini(EAGER)
+    if marker is not None:
+        is_eager = _is_enabled(*marker.args, **marker.kwargs)
+    if is_eager:
+        request.getfixturevalue("postroom").eager = True
+
+
+def _is_enabled(enabled: bool = True) -> bool:
+    return enabled
+
+
 @pytest.fixture
 def postroom(request: pytest.FixtureRequest) -> "Iterator[PostroomFixture]":
     """Replaces the broker by empty queues in memory. Has ``published(queue)`` and ``drain()``."""
@@ -20,7 +46,8 @@ def postroom(request: pytest.FixtureRequest) -> "Iterator[PostroomFixture]":
     from .room import open_room
 
     # The test's own transaction must begin first, to distinguish it from those of the tested code.
-    if "db" in request.fixturenames:
+    is_marked = request.config.pluginmanager.hasplugin("django") and request.node.get_closest_marker("django_db")
+    if is_marked or "db" in request.fixturenames:
         request.getfixturevalue("db")
     with open_room() as room:
         yield room

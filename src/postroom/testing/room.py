@@ -17,6 +17,7 @@ from postroom.base.settings import TEST_BROKER
 from postroom.base.wire.codec import parse
 from postroom.base.wire.headers import RUNNER, name_of, text
 from postroom.base.wire.message import Message
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.queues import registry
@@ -27,6 +28,7 @@ from postroom.live.outcomes import OUTCOME
 from postroom.live.send import EVENTS, LATEST, REVOKED, TO
 from postroom.live.token import own_audience
 
+from . import commit_hooks
 from .application import handler_context, load_handlers
 from .commits import Commits
 from .drain import Drain
@@ -71,8 +73,22 @@ class PostroomFixture:
         self._revoked: list[str] = []
         self._transaction = TestTransaction()
         self.commits = Commits(self._commit)
-        self._workers = InlineWorkers(partial(self.drain, raises=False))
+        self._workers = InlineWorkers(
+            drain=partial(self.drain, raises=False), drain_eagerly=self._drain_eagerly, commit=self._commit_eagerly
+        )
         self._pid = os.getpid()
+
+    @property
+    def eager(self) -> bool:
+        """Whether a job runs as soon as it is enqueued, or its transaction commits. Its exception is raised there,
+        and it is not retried. A test may set this at any time."""
+        return self._workers.is_eager
+
+    @eager.setter
+    def eager(self, is_eager: bool) -> None:
+        if is_eager:
+            commit_hooks.install()
+        self._workers.is_eager = is_eager
 
     @overload
     def published(self, queue: Queue[P]) -> list[P]: ...
@@ -148,9 +164,19 @@ class PostroomFixture:
         self.commits.warn_of_held()
         return self._drain(raises, timeouts=timeouts)
 
-    def _drain(self, raises: bool, only: str | None = None, timeouts: bool = True) -> Drained:
+    def _drain(
+        self, raises: bool, only: str | None = None, timeouts: bool = True, *, is_eager: bool = False
+    ) -> Drained:
+        commit = self._commit_eagerly if is_eager else self._commit
         kind = FaultyDrain if Faults.active else Drain
-        return handler_context().run(kind(self._broker, raises, self._commit, only, timeouts).drain)
+        with self._workers.draining():
+            drain = kind(self._broker, raises, commit, only, timeouts, is_eager=is_eager)
+            return handler_context().run(drain.drain)
+
+    def _drain_eagerly(self) -> None:
+        with self._workers.draining():  # An import may enqueue.
+            load_handlers()
+        self._drain(raises=True, timeouts=False, is_eager=True)
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """Runs the jobs like ``drain``, for async tests. Async jobs and lifespans run on the caller's event
@@ -169,6 +195,8 @@ class PostroomFixture:
     def record(self, queue: str, messages: Sequence[Message]) -> None:
         """Records published messages for ``published``, ``live_events``, ``outcomes`` or ``revoked``, depending on
         the queue. Leaves out the events that resume a flow, and the revocations of single sessions."""
+        if not is_stream(queue):
+            self._workers.has_new_jobs = True
         if queue == EVENTS:
             for each in messages:
                 payload, to = parse(each.body), str(each.headers[TO])
@@ -186,6 +214,12 @@ class PostroomFixture:
     def _commit(self) -> None:
         self._transaction.commit()
         self.commits.publish()
+
+    def _commit_eagerly(self) -> None:
+        """Publishes what has been committed. The tested code is still running, so this leaves its open sessions and
+        its other threads alone."""
+        self._transaction.commit_on_this_thread()
+        self.commits.publish_committed()
 
 
 Room = PostroomFixture
@@ -246,6 +280,12 @@ def open_room() -> Iterator[Room]:
         swap(real)
         _set_broker(before)
         broker.reset()
+
+
+def set_eager(is_eager: bool) -> None:
+    """Sets ``eager`` for the running test, if there is one."""
+    if _room is not None:
+        _room.eager = is_eager
 
 
 def _set_broker(url: str | None) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from postroom.errors import PostroomError
 
 from .application import django_is_used
+from .commit_hooks import run_committed_jobs
 
 log = logging.getLogger("postroom")
 
@@ -48,8 +49,16 @@ class TestTransaction:
                     "transaction: in an async test `await adrain()`, or "
                     "`await sync_to_async(postroom.published)(queue)`"
                 )
-        for alias, connection in here:
-            if self._depths.get(alias) == len(connection.savepoint_ids):
+        self.commit_on_this_thread()
+
+    def commit_on_this_thread(self) -> None:
+        """Does what ``commit`` does, but ignores the transactions of other threads."""
+        for alias, connection in _in_transaction():
+            if (alias, connection) not in self._connections or connection.needs_rollback:
+                continue
+            # Under pytest, a TestCase begins its transaction after the fixtures.
+            is_of_test_case = connection.atomic_blocks[-1]._from_testcase
+            if is_of_test_case or self._depths[alias] == len(connection.savepoint_ids):
                 self._run_callbacks(alias, connection)
 
     def _run_callbacks(self, alias: str, connection: Any) -> None:
@@ -92,6 +101,8 @@ class _TrackedCallback:
 
 def _register_tracked(connection: Any, func: Any, robust: bool = False) -> None:
     type(connection).on_commit(connection, _TrackedCallback(func) if callable(func) else func, robust)
+    if not _publishes(func):  # That enqueue has not ended yet.
+        run_committed_jobs()
 
 
 def _publishes(callback: Any) -> bool:

@@ -2,25 +2,94 @@
 
 import asyncio
 import threading
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, nullcontext
+from contextvars import copy_context
 from typing import TypeVar
 
+from postroom.base.system.libraries import imported
 from postroom.core.runtime.attempt import running
-from postroom.core.runtime.handler_loop import awaited_here
+from postroom.core.runtime.handler_loop import HandlerLoop, awaited_here, current_loop
 from postroom.core.runtime.workers import Workers
 
+from . import commit_hooks
 from .application import django_is_used
 
 T = TypeVar("T")
 
 
 class InlineWorkers(Workers):
-    """Runs the jobs in the test's process. Any thread may use it."""
+    """Runs the jobs in the test's process. Any thread may use it.
 
-    def __init__(self, drain: Callable[[], object]) -> None:
+    ``drain`` runs them for a caller that waits, and ``drain_eagerly`` in an eager test. ``commit`` publishes what has
+    been committed. Whoever publishes a job sets ``has_new_jobs``."""
+
+    def __init__(
+        self, *, drain: Callable[[], object], drain_eagerly: Callable[[], object], commit: Callable[[], None]
+    ) -> None:
+        self.is_eager = False
+        self.has_new_jobs = False
         self._drain = drain
-        self._running_jobs = threading.Lock()
+        self._drain_eagerly = drain_eagerly
+        self._commit = commit
+        self._running_jobs = threading.RLock()
+        self._drains: list[None] = []  # an item for each drain in progress
+
+    @contextmanager
+    def draining(self) -> Iterator[None]:
+        """Surrounds a drain, which also runs the jobs that are enqueued meanwhile. Their enqueue cannot wait for it,
+        because the running job may be waiting for that thread."""
+        self._drains.append(None)
+        try:
+            yield
+        finally:
+            self._drains.pop()
+
+    def after_enqueue(self) -> None:
+        if self._may_run():
+            commit_hooks.install()  # The test may have imported SQLAlchemy since it began.
+            _release_held()
+            self.after_commit()
+
+    async def after_enqueue_async(self) -> None:
+        if not self._may_run():
+            return
+        commit_hooks.install()
+        if imported("postroom.sqlalchemy.held") and imported("greenlet"):
+            from postroom.sqlalchemy.internals import run_in_greenlet
+
+            await run_in_greenlet(_release_held)  # It may query an async session.
+        else:
+            _release_held()
+        await self.call_in_thread(self._run_new_jobs)
+
+    def after_commit(self) -> None:
+        """In an eager test, runs the jobs that have been committed, and raises their first exception."""
+        if not self._may_run():
+            return
+        internals = imported("postroom.sqlalchemy.internals")
+        if asyncio._get_running_loop() is None:
+            self._run_new_jobs()
+        elif internals is not None and internals.in_greenlet():
+            internals.wait_in_greenlet(self.call_in_thread(self._run_new_jobs))
+        else:
+            # A blocking call occupies the test's event loop, so async jobs need another one.
+            with closing(HandlerLoop()) as loop, ThreadPoolExecutor(1) as thread:
+                context = copy_context()
+                context.run(current_loop.set, loop)
+                thread.submit(context.run, self._run_new_jobs).result()
+
+    def _may_run(self) -> bool:
+        return self.is_eager and not self._drains and not commit_hooks.is_committing.get()
+
+    def _run_new_jobs(self) -> None:
+        with commit_hooks.committing():
+            self._commit()
+        with self._running_jobs:
+            while self.has_new_jobs:
+                self.has_new_jobs = False
+                self._drain_eagerly()
 
     def catch_up(self) -> bool:
         """Callers hold a lock, so that no job is still running when one returns. A job skips the lock, because it is
@@ -37,3 +106,10 @@ class InlineWorkers(Workers):
 
                 return await sync_to_async(act)()
             return await asyncio.to_thread(act)
+
+
+def _release_held() -> None:
+    """Publishes a job that was enqueued after a session's commit. In production it waits until the session closes,
+    but a test's session stays open."""
+    if (held := imported("postroom.sqlalchemy.held")) is not None:
+        held.release_after_commit()

@@ -308,7 +308,8 @@ async def asend_messages(
     if connection is None and outbox and (database := current().database) is not None:
         await database.apublish(queue, messages, delay)
     else:
-        await in_thread(partial(send_messages, queue, messages, delay, outbox, None), connection, outbox)
+        await in_thread(partial(_send_messages, queue, messages, delay, outbox, None), connection, outbox)
+    await current().workers.after_enqueue_async()
 
 
 async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
@@ -338,6 +339,13 @@ def send_messages(
     """Sends the messages through the transaction of ``connection`` or of the application's database, or at once if
     there is none or ``outbox`` is false. Raises PostroomError if ``using``, ``outbox`` and ``connection``
     conflict."""
+    _send_messages(queue, messages, delay, outbox, using, connection)
+    current().workers.after_enqueue()
+
+
+def _send_messages(
+    queue: str, messages: Sequence[Message], delay: float, outbox: bool, using: str | None, connection: Any
+) -> None:
     if serving() and connection is None:
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
         start(lambda: send_messages(queue, messages, delay, outbox, using, None), "postroom-destructor")

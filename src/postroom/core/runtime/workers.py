@@ -10,6 +10,13 @@ class Workers:
     """Workers are other processes, which need no help from the caller. ``postroom.testing`` replaces this object,
     because a test has to run its jobs itself."""
 
+    def after_enqueue(self) -> None:
+        """Is called when jobs have been enqueued, perhaps in a transaction. In an eager test it runs them, and raises
+        their first exception."""
+
+    async def after_enqueue_async(self) -> None:
+        """Does what ``after_enqueue`` does, without blocking the event loop."""
+
     def catch_up(self) -> bool:
         """Lets the jobs run, for a caller that waits for one. Returns whether all have run, so that waiting would
         change nothing. It raises no exception of a job."""
