@@ -107,6 +107,9 @@ def test_its_tests_by_djangos_runner(site: Site) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_the_eager_runner_makes_every_test_eager(site: Site, processes: int) -> None:
+    # Django clones an SQLite file without its write-ahead log, so this test database is in memory.
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(site.data / "default.db")}
+    site.env["PROJECT_DATABASES"] = json.dumps({"default": database})
     runner = "--testrunner=postroom.testing.django.EagerRunner"
     ended = site.python("manage.py", "test", "-p", "check_eager.py", runner, f"--parallel={processes}")
     assert ended.returncode == 0, ended.stderr
