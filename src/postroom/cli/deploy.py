@@ -34,6 +34,14 @@ def add_arguments(parser: Any) -> None:
         metavar="NAME",
         help="for kubernetes: the namespace of all objects. Without it none is named, or 'default' with RabbitMQ",
     )
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--group", metavar="NAME", help="with --worker: print only a service for this group")
+    which.add_argument(
+        "--exclude",
+        metavar="NAME",
+        action="append",
+        help="with --worker: leave this group or queue to another service; can be repeated",
+    )
     add_consumer_choice(parser)
 
 
@@ -43,6 +51,11 @@ def run(args: Any) -> None:
         raise UsageError(f"--image and --kubernetes-namespace are for kubernetes, not for {args.output}")
     if args.user is not None and in_containers:
         raise UsageError("in Kubernetes, the image says which user runs the processes: leave out --user")
+    if args.group is not None or args.exclude:
+        if args.output not in SUPERVISORS:
+            raise UsageError(f"--group and --exclude are for {', '.join(SUPERVISORS)}, not for {args.output}")
+        if not args.worker:
+            raise UsageError("--group and --exclude select the jobs of postroom worker: add --worker")
     app = application_for(args)
     from postroom.core.queues import registry
     from postroom.operate.deploy.files import deployment_files
@@ -55,6 +68,8 @@ def run(args: Any) -> None:
         pool=pool_flags(args),
         grace=args.grace,
         is_worker=args.worker,
+        group=args.group,
+        excluded=args.exclude or (),
         image=args.image,
         namespace=args.kubernetes_namespace,
     )

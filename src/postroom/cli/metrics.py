@@ -27,6 +27,12 @@ def add_arguments(parser: Any) -> None:
         type=address,
         help="serve GET /metrics and GET /backlog until SIGTERM; by default at 127.0.0.1:8009",
     )
+    parser.add_argument(
+        "--exclude",
+        metavar="NAME",
+        action="append",
+        help="a group or queue that /backlog does not count for the shared worker; can be repeated",
+    )
 
 
 def run(args: Any) -> None:
@@ -42,9 +48,8 @@ def run(args: Any) -> None:
     try:
         if args.serve is not None:
             exporter = Exporter(broker, partial(prometheus_text, broker, history, finder))
-            asyncio.run(
-                _serve(args.serve, exporter.scrape, partial(backlog_as_json, broker), PROMETHEUS_CONTENT_TYPE)
-            )
+            read_backlog = partial(backlog_as_json, broker, args.exclude or ())
+            asyncio.run(_serve(args.serve, exporter.scrape, read_backlog, PROMETHEUS_CONTENT_TYPE))
             return
         if not history.wait(READ_TIMEOUT):
             why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"

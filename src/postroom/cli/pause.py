@@ -1,4 +1,4 @@
-"""Stops starting the jobs of a queue on all machines, until you run resume. You can still enqueue jobs.
+"""Stops starting the jobs of a queue or a group on all machines, until you run resume. You can still enqueue jobs.
 
 Running jobs finish, and the pause lasts across restarts. The warning about a forgotten pause names you and your
 ``--reason``.
@@ -8,18 +8,23 @@ from typing import Any
 
 from postroom.base.text.printable import show
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import broker_for
 from .recording import add_reason, record
 from .verbs import typed
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("name", metavar="Q", help="the queue")
+    parser.add_argument("name", metavar="Q", help="the queue, or a group of the application")
     add_reason(parser)
 
 
 def run(args: Any) -> None:
-    broker = broker_with_queue(args)
-    broker.pause(args.name)
-    record(broker, args, "pause", args.name, f"paused {args.name}")
+    from postroom.operate.queue_names import require_queues  # --help does without
+
+    broker = broker_for(args)
+    for queue in require_queues(broker, args.name):
+        broker.pause(queue)
+        record(broker, args, "pause", queue, f"paused {queue}")
+        if queue != args.name:
+            show(f"paused {queue}")
     show(typed(f"{args.name} is paused; to go on: postroom resume {args.name}"))

@@ -13,12 +13,9 @@ code.
 """
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .consuming import add_consumer_options, celery_queues, run_consumer
-
-if TYPE_CHECKING:
-    from postroom.core.consumer.choice import Choice
 
 
 def add_arguments(parser: Any) -> None:
@@ -34,12 +31,15 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    named = list(args.queue or args.multi_threaded or [args.queue_name])
-    queues: Choice = "all" if args.all else "shared" if args.shared else named
+    from postroom.core.consumer.choice import Choice  # --help does without
+
+    queues = list(args.queue or args.multi_threaded or ())
+    if args.queue_name is not None:
+        queues = [args.queue_name]
     if args.queues is not None:
         queues = celery_queues(args.queues)
     if args.worker_num is not None:
         from postroom.core.queues.class_attributes import WORKER_NUM
 
         os.environ[WORKER_NUM] = str(args.worker_num)
-    return run_consumer(args, queues, is_worker=False)
+    return run_consumer(args, Choice(queues=queues, only_shared=args.shared), is_worker=False)

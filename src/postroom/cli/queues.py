@@ -30,7 +30,7 @@ from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.figures import figures_of_listed_queue
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues, running_count
 from postroom.operate.health.queue_state import declared_bounds, judge
-from postroom.operate.queue_names import describe_overdue
+from postroom.operate.queue_names import describe_overdue, queues_named
 
 from .app_and_broker import broker_for
 from .output import table
@@ -62,7 +62,7 @@ REMARKS = {
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
+    parser.add_argument("names", metavar="Q", nargs="*", help="only these queues or groups")
     parser.add_argument("--json", action="store_true", help="print one JSON object; times are in seconds")
     parser.add_argument("--watch", action="store_true", help="refresh every 2 seconds, until Ctrl-C")
 
@@ -82,7 +82,7 @@ def run(args: Any) -> int:
 
 def _show(broker: Broker, args: Any) -> int:
     outboxes = read_outboxes()
-    listed = list_queues(broker, args.names, outboxes, flows=True)
+    listed = list_queues(broker, queues_named(args.names), outboxes, flows=True)
     without_queue = {} if listed.delayed is None else broker.without_queue()
     if args.watch and sys.stdout.isatty():
         print(CLEAR, end="")

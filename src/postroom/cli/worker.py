@@ -1,4 +1,4 @@
-"""Runs the jobs of all queues, or of those that you name, until SIGTERM or Ctrl-C.
+"""Runs the jobs of all queues, or of the groups and queues that you name, until SIGTERM or Ctrl-C.
 
 It sizes itself: a queue runs eight jobs at a time, and up to 64 while they succeed as quickly as before, as far as
 cores, memory and database connections allow. --processes and --threads give it a fixed size instead.
@@ -7,20 +7,20 @@ A second SIGTERM, or SIGQUIT, ends the grace period. SIGHUP reloads your code, e
 the worker.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .consuming import add_consumer_options, celery_queues, run_consumer
 from .errors import UsageError
 from .input import memory, positive, up_to
 
-if TYPE_CHECKING:
-    from postroom.core.consumer.choice import Choice
-
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("names", metavar="QUEUE", nargs="*", help="only these queues; a job's queue has its name")
+    parser.add_argument(
+        "names", metavar="NAME", nargs="*", help="only these groups or queues; a job's queue has its name"
+    )
+    parser.add_argument("--exclude", metavar="NAME", action="append", help="not this group or queue; can be repeated")
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--queue", metavar="Q", action="append", help="the same as QUEUE; can be repeated")
+    which.add_argument("--queue", metavar="Q", action="append", help="this queue, and never a group; can be repeated")
     which.add_argument(
         "--all", action="store_true", help="every queue whose jobs the application can run, which is the default"
     )
@@ -58,6 +58,8 @@ def run(args: Any) -> int:
             "--max-concurrency, --memory and --connections are for a worker that sizes itself: leave them out, or"
             " leave out --processes, --threads, --concurrency and --in-process"
         )
-    named = [*args.names, *(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]
-    queues: Choice = named or ("shared" if args.shared else "all")
-    return run_consumer(args, queues, is_worker=True)
+    from postroom.core.consumer.choice import Choice  # --help does without
+
+    queues = [*(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]
+    choice = Choice(names=args.names, queues=queues, excluded=args.exclude or [], only_shared=args.shared)
+    return run_consumer(args, choice, is_worker=True)

@@ -7,12 +7,30 @@ from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.core.queues import registry
+from postroom.core.queues.groups import declared_groups, expand_groups
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
 
 def known_queues(broker: Broker) -> list[str]:
     """Returns the sorted names of the queues that the application declares or that exist in the broker."""
     return sorted({queue.name for queue in registry.queues()} | set(broker.queues()))
+
+
+def group_names() -> list[str]:
+    """Returns the sorted names of the groups that the application declares."""
+    return list(declared_groups())
+
+
+def queues_named(names: list[str]) -> list[str]:
+    """Returns these names, with the queues of each group in its place."""
+    return expand_groups(names, declared_groups(), registry.assignments())
+
+
+def require_queues(broker: Broker, name: str) -> list[str]:
+    """Returns the queues of the group of this name, or the one queue. Raises UnknownQueue."""
+    if name not in declared_groups():
+        require_queue(broker, name)
+    return queues_named([name])
 
 
 def require_queue(broker: Broker, queue: str) -> None:
@@ -29,8 +47,12 @@ def require_queue(broker: Broker, queue: str) -> None:
     with suppress(BrokerError):
         if queue in broker.without_queue():  # events wait for it, although it was deleted and is not declared
             return
+    groups = declared_groups()
+    if queue in groups:
+        raise UnknownQueue(f"{queue!r} is a group: name one of its queues, which postroom queues {queue} lists")
     with_job = [name for name, assignment in registry.assignments().items() if queue in assignment.jobs]
-    raise UnknownQueue(f"there is no queue {queue!r}{job_is_on(queue, with_job) or did_you_mean(queue, names)}")
+    hint = job_is_on(queue, with_job) or did_you_mean(queue, [*names, *groups])
+    raise UnknownQueue(f"there is no queue {queue!r}{hint}")
 
 
 OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"

@@ -2,11 +2,14 @@
 
 import logging
 from collections.abc import Iterable
-from typing import Final, Literal
+from typing import Final
+
+from msgspec import Struct
 
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import Declared, QueueDeclaration
+from postroom.core.queues.groups import Groups, excluded_queues, expand_groups, groups_of
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, did_you_mean, job_is_on
 
 log = logging.getLogger("postroom")
@@ -14,42 +17,74 @@ log = logging.getLogger("postroom")
 MAX_NAMES: Final = 3  # in one sentence
 WHERE: Final = "in the jobs.py or workers.py of an installed Django app, or in the module that --app names"
 
-Choice = list[str] | Literal["all", "shared"]
-"""A list of queue names, "all" queues that have a handler, or the "shared" ones, which are not ``dedicated``."""
+
+class Choice(Struct, frozen=True, kw_only=True):
+    """What a command asks to serve. ``names`` and ``excluded`` are groups or queues, and ``queues`` only queues. If
+    it names nothing to serve, it means all queues, or with ``only_shared`` those that are not ``dedicated``."""
+
+    names: list[str] = []
+    queues: list[str] = []
+    excluded: list[str] = []
+    only_shared: bool = False
+
+    @property
+    def named(self) -> list[str]:
+        return [*self.names, *self.queues]
 
 
 def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
-    """Returns the selected queues and their companions, without duplicates. For "all" and "shared", warns about
-    queues without a handler. Raises DeclarationError if no queue is selected, and UnknownQueue if a named queue has
-    no handler."""
+    """Returns the selected queues and their companions, without duplicates. Raises DeclarationError if no queue is
+    selected, and UnknownQueue if a name is neither a group nor a queue with a handler."""
     known = {queue.name: queue for queue in declared.queues}
     if not known:
         raise DeclarationError(
             f"no queue has a handler in this application: assign one with @job or @assign_queue, {WHERE}. "
             f"{NAME_THE_FACTORY}"
         )
-    if declared.without_worker and choice in ("all", "shared"):
+    groups = groups_of(known)
+    selected = _named(declared, choice, known, groups) if choice.named else _unnamed(declared, choice)
+    excluded = excluded_queues(choice.excluded, groups, known)
+    # Celery's queues have the same companions, which stay as long as one of those queues does.
+    needed = {name for queue in selected if queue.name not in excluded for name in queue.companions}
+    excluded |= {name for queue in excluded for name in known[queue].companions} - needed
+    remaining = [queue for queue in selected if queue.name not in excluded]
+    if not remaining:
+        raise DeclarationError(f"no queue is left after excluding {in_short(choice.excluded)}: exclude fewer")
+    return remaining
+
+
+def _unnamed(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
+    """Returns all queues or the shared ones, and warns about queues without a handler."""
+    if declared.without_worker:
         log.warning("no handler here for %s: handlers are found %s", in_short(declared.without_worker), WHERE)
-    if choice == "all":
+    if not choice.only_shared:
         return declared.queues
-    if choice == "shared":
-        shared = [queue for queue in declared.queues if not queue.dedicated]
-        if not shared:
-            raise DeclarationError("every queue is declared dedicated=True: run each by process_queue --queue Q")
-        return shared
-    choice = declared.startup.queues or choice
-    for name in choice:
-        if name not in known:
-            if name in declared.without_worker:
-                raise UnknownQueue(f"no handler here for {name}: handlers are found {WHERE}")
-            if (own_name := name.removeprefix(CELERY_PREFIX)) in known:
-                raise UnknownQueue(
-                    f"{own_name!r} is not one of Celery's queues, as -Q expects: use --queue {own_name}"
-                )
-            with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
-            hint = job_is_on(name, with_job) or did_you_mean(name, list(known))
-            raise UnknownQueue(f"no handler is assigned to a queue {name!r}{hint}")
-    with_companions = [each for name in choice for each in (name, *known[name].companions) if each in known]
+    shared = [queue for queue in declared.queues if not queue.dedicated]
+    if not shared:
+        raise DeclarationError("every queue is declared dedicated=True: run each by process_queue --queue Q")
+    return shared
+
+
+def _named(
+    declared: Declared, choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
+) -> list[QueueDeclaration]:
+    named_groups = {name: groups[name] for name in choice.names if name in groups}
+    names = expand_groups(declared.startup.queues or choice.named, named_groups, known)
+    for name in names:
+        if name in known:
+            continue
+        if name in groups:
+            raise UnknownQueue(f"{name!r} is a group, and not a queue: write postroom worker {name}")
+        if name in declared.without_worker:
+            raise UnknownQueue(f"no handler here for {name}: handlers are found {WHERE}")
+        if (own_name := name.removeprefix(CELERY_PREFIX)) in known:
+            raise UnknownQueue(f"{own_name!r} is not one of Celery's queues, as -Q expects: use --queue {own_name}")
+        if own_name in groups:
+            raise UnknownQueue(f"{own_name!r} is a group, and -Q is for Celery: write postroom worker {own_name}")
+        with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
+        hint = job_is_on(name, with_job) or did_you_mean(name, [*groups, *known])
+        raise UnknownQueue(f"no handler is assigned to a queue {name!r}{hint}")
+    with_companions = [each for name in names for each in (name, *known[name].companions) if each in known]
     return [known[name] for name in dict.fromkeys(with_companions)]
 
 

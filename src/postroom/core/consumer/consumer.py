@@ -106,7 +106,7 @@ async def consume(options: Options, watch: Watch) -> int:
         # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which we can
         # ignore until the code is loaded.
         loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
-    named = options.queues if isinstance(options.queues, list) else []
+    named = options.queues.named
     start = Start(
         options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named, options.pool
     )
@@ -226,8 +226,8 @@ class Consumer:
         if self._declared.broker_warning:
             log.error("%s", self._declared.broker_warning)
         log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._deliveries.queues), MAX_LOGGED_QUEUES))
-        if self._options.queues == "shared" and len(self._served) < len(self._declared.queues):
-            dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
+        dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
+        if self._options.queues.only_shared and dedicated:
             log.info("left to a process_queue of their own, as they are dedicated: %s", dedicated)
         # By default, the garbage collector would scan the prefetched events again and again.
         gc.freeze()

@@ -8,6 +8,7 @@ from postroom.base.formatting import count
 from postroom.base.policy.checks import SEVERITY
 from postroom.base.problem import Problem
 from postroom.operate.health.metrics import ALL_QUEUES
+from postroom.operate.queue_names import group_names, queues_named
 
 from .chart import charts, period_of
 from .consumers import running_events
@@ -31,6 +32,10 @@ def overview(request: HttpRequest) -> HttpResponse:
     groups = list(group_queues(states).values())
     worst, period = worst_by_group(snapshot.problems_by_queue, groups), period_of(request)
     matching = [group for group in _ranked(groups, worst, snapshot) if wanted.casefold() in group.name.casefold()]
+    job_group = request.GET.get("group", "")
+    if job_group:
+        members = set(queues_named([job_group]))
+        matching = [group for group in matching if group.name in members]
     has_flows = any(group.is_flow for group in groups)
     totals = event_numbers(None, snapshot, links, has_flows)
     consumers = len({report.consumer for state in states for report in state.reports})
@@ -42,6 +47,8 @@ def overview(request: HttpRequest) -> HttpResponse:
         "away": snapshot.away,
         "any": bool(states),
         "find": wanted,
+        "job_group": job_group,
+        "job_groups": group_names(),
         "found": len(matching),
         "now": [*totals, Number("Workers", count(known), links.to("consumers"))],
         "hour": hour_numbers(total_activity(groups, history.last_hour) if history.has_last_hour else None, "", links),

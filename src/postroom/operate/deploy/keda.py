@@ -47,7 +47,9 @@ def about_zero(queues: list[str]) -> str:
     """Returns a comment that says what a minimum of 0 replicas would do to these queues."""
     if any(registry.assignments()[queue].schedule is not None for queue in queues):
         return "# Keep minReplicaCount above 0: only a running worker runs these queues' schedules.\n"
-    if any(registry.assignments()[queue].options.dedicated for queue in queues):
+    assignments = registry.assignments()
+    companions = {name for queue in queues for name in assignments[queue].companions}
+    if all(assignments[queue].options.dedicated for queue in queues if queue not in companions):
         return "# minReplicaCount may be 0, as long as another worker runs to send the alerts.\n"
     if settings().alerts is not None:
         return "# Keep minReplicaCount above 0: only workers send alerts, and a queue without one causes an alert.\n"

@@ -13,7 +13,12 @@ from postroom.core.queues import registry
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import SettingsError
-from postroom.operate.health.backlog import SHARED_CONSUMER, kubernetes_label, queues_by_consumer
+from postroom.operate.health.backlog import (
+    SHARED_CONSUMER,
+    kubernetes_label,
+    queues_by_consumer,
+    queues_by_group_consumer,
+)
 
 from . import keda
 from .manifest import Manifest, as_yaml, manifest
@@ -44,9 +49,11 @@ def text(plan: Plan, image: str | None, namespace: str | None) -> str:
         plan = structs.replace(plan, pool=["--processes=1", *plan.pool])
     pods = Pods(_in_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace)
     documents = [pods.head()]
-    for name, queues in queues_by_consumer().items():
+    consumers = queues_by_consumer(plan.excluded) if plan.group is None else queues_by_group_consumer([plan.group])
+    for name, queues in consumers.items():
         documents += pods.consumer(name, queues)
-    documents += pods.others()
+    if plan.group is None:
+        documents += pods.others()
     if keda.asks_database():
         documents.append(as_yaml(keda.authentication(pods.name), namespace))
     return "---\n".join(documents)
@@ -91,10 +98,9 @@ class Pods:
         if keda.asks_database():
             keys[keda.CONNECTION_KEY] = "the database's URL with its password, and a host that KEDA's pod can resolve"
         listed = "".join(f"#   {key}: {what}\n" for key, what in keys.items())
-        worker = " --worker" if self._plan.is_worker else ""
         return f"""\
 # Postroom's programs, printed by `postroom deploy kubernetes`. Print it again after adding a queue.
-# To install or update them: … postroom deploy kubernetes{worker} --image IMAGE | kubectl apply -f -
+# To install or update them: … postroom deploy kubernetes{self._plan.deploy_flags} --image IMAGE | kubectl apply -f -
 # The image needs `python` on its PATH, and the project as its working directory. The scalers need KEDA.
 # First create the Secret {self.name}. Its keys become environment variables, so add your application's too.
 {listed}"""
@@ -102,8 +108,9 @@ class Pods:
     def consumer(self, name: str, queues: list[str]) -> list[str]:
         """Returns the Deployment and the scaler of a consumer, as YAML. ``name`` and ``queues`` are an item of
         ``queues_by_consumer``."""
-        plan, shared = self._plan, name == SHARED_CONSUMER
-        command = plan.consumer("--shared" if shared else f"--queue={queues[0]}")
+        plan = self._plan
+        shared = name == SHARED_CONSUMER or plan.group is not None
+        command = plan.consumer((plan.group or "--shared") if shared else f"--queue={queues[0]}")
         command.append(f"--health={ALL_INTERFACES}:{HEALTH_PORT}")
         deployment = self._deployment(name, command, HEALTH_PORT, "/healthz")
         del deployment["spec"]["replicas"]  # or each apply would undo the scaler's work
@@ -122,7 +129,7 @@ class Pods:
     def others(self) -> list[str]:
         """Returns the manifests of the exporter, and of the relay and the servers that the application needs."""
         plan = self._plan
-        exporter = plan.verb("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}")
+        exporter = plan.verb("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}", *plan.exclude_flags)
         found = [self._deployment("metrics", exporter, METRICS_PORT), self._service("metrics", METRICS_PORT)]
         if plan.has_relay:
             found.append(self._deployment("relay", plan.verb("relay")))

@@ -15,9 +15,11 @@ from postroom.base.settings import Settings, default_grace
 from postroom.base.url import masked
 from postroom.core.queues import registry
 from postroom.core.queues.grace import needed_grace
+from postroom.core.queues.groups import declared_groups
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import new_broker, settings
-from postroom.errors import NAME_THE_FACTORY, DeclarationError, SettingsError
+from postroom.errors import NAME_THE_FACTORY, DeclarationError, SettingsError, UnknownQueue, did_you_mean
+from postroom.operate.health.backlog import SHARED_CONSUMER, queues_by_consumer
 from postroom.operate.import_application import load_application
 
 STOP_MARGIN = 5
@@ -70,7 +72,8 @@ class Plan(Programs):
     the processes. ``shared``: whether there are queues that share a process. ``dedicated``: the queues that have
     their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events. ``pool``: the flags
     that size the consumer of the shared queues. ``grace``: the grace period of all consumers. ``is_worker``:
-    whether they are ``postroom worker``, and not ``process_queue``."""
+    whether they are ``postroom worker``, and not ``process_queue``. ``group``: the group whose worker is the only
+    service. ``excluded``: the groups and queues that are left to other services."""
 
     user: str
     shared: bool
@@ -80,6 +83,20 @@ class Plan(Programs):
     pool: list[str]
     grace: float
     is_worker: bool
+    group: str | None = None
+    excluded: list[str] = []
+
+    @property
+    def exclude_flags(self) -> list[str]:
+        return [f"--exclude={name}" for name in self.excluded]
+
+    @property
+    def deploy_flags(self) -> str:
+        """The flags of ``postroom deploy`` that have chosen these workers, each after a space."""
+        flags = ["--worker"] if self.is_worker else []
+        if self.group is not None:
+            flags.append(f"--group={self.group}")
+        return "".join(f" {flag}" for flag in flags + self.exclude_flags)
 
     @property
     def stop_timeout(self) -> int:
@@ -95,13 +112,14 @@ class Plan(Programs):
         return [*self.command, *([] if self.app else ["postroom"]), *words, *self.app]
 
     def consumer(self, which: str) -> list[str]:
-        """Returns the command line that runs a consumer. ``which`` is the flag that selects the queues; only
-        ``--shared`` gets the flags of ``pool``."""
+        """Returns the command line that runs a consumer. ``which`` is a group, or the flag that selects the queues.
+        A dedicated queue does not get the flags of ``pool``."""
         grace = f"--grace={self.grace:g}"  # without it, Celery's tasks would run until the consumer is killed
         verb = ["postroom", "process_queue"] if self.shadowed else ["process_queue"]
         if self.is_worker:
             verb = ["worker"] if self.app else ["postroom", "worker"]
-        return [*self.command, *verb, *self.app, grace, which, *(self.pool if which == "--shared" else [])]
+        flags = [*self.exclude_flags, *self.pool] if which in ("--shared", self.group) else []
+        return [*self.command, *verb, *self.app, grace, which, *flags]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""
@@ -196,6 +214,19 @@ def plan(
                 f"{value!r} has quotes or unprintable characters, which not every file can hold: rename it"
             )
     return made
+
+
+def narrowed(whole: Plan, group: str | None, excluded: Sequence[str]) -> Plan:
+    """Returns the plan with only the worker of ``group``, or without the ``excluded`` groups and queues. Raises
+    UnknownQueue."""
+    if group is not None:
+        groups = list(declared_groups())
+        if group not in groups:
+            raise UnknownQueue(f"no job is declared with group={group!r}{did_you_mean(group, groups)}")
+        return structs.replace(whole, group=group, shared=False, dedicated=[], live=False, mail_server=[])
+    consumers = queues_by_consumer(excluded)
+    dedicated = [queues[0] for name, queues in consumers.items() if name != SHARED_CONSUMER]
+    return structs.replace(whole, excluded=list(excluded), shared=SHARED_CONSUMER in consumers, dedicated=dedicated)
 
 
 def _refuse_secrets(current: Settings) -> None:

@@ -15,6 +15,8 @@ def text(plan: Plan) -> str:
         **({f"{plan.name}-shared": plan.consumer("--shared")} if plan.shared else {}),
         **{f"{plan.name}-queue@{queue}": plan.consumer(f"--queue={queue}") for queue in plan.dedicated},
     }
+    if plan.group is not None:
+        programs[f"{plan.name}-worker"] = plan.consumer(plan.group)
     # supervisord passes on its own HOME. PostgreSQL's client cannot use TLS if it may not read that folder.
     variables = {**plan.environment, "HOME": _home(plan.user)}
     environment = ",".join(f'{name}="{value}"' for name, value in variables.items())

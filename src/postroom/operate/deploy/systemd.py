@@ -25,26 +25,31 @@ def text(plan: Plan) -> str:
         what = "the queues that share a process"
         units.append(service(plan, "shared", what, command_line(plan.consumer("--shared")), _CONSUMER))
         wants.append("shared")
-    command = f"{command_line(plan.consumer('--queue='))}%I"
-    units.append(service(plan, "queue@", "the queue %I", command, _CONSUMER))
+    if plan.group is None:
+        command = f"{command_line(plan.consumer('--queue='))}%I"
+        units.append(service(plan, "queue@", "the queue %I", command, _CONSUMER))
+    else:
+        command = command_line(plan.consumer(plan.group))
+        units.append(service(plan, "worker", f"the group {plan.group}", command, _CONSUMER))
+        wants.append("worker")
     for name, (what, words) in plan.services().items():
         units.append(service(plan, name, what, command_line(words), "LimitNOFILE=65536\n" if name == "live" else ""))
         wants.append(name)
     wants += [f"queue@{_instance(queue)}" for queue in plan.dedicated]
     lines = "".join(f"Wants={plan.name}-{each}.service\n" for each in wants)
     target = f"{plan.name}.target"
-    worker = " --worker" if plan.is_worker else ""
+    served = "all queues" if plan.group is None else f"the group {plan.group}"
     return f"""\
 # Postroom's workers, printed by `postroom deploy systemd`. A new queue needs a restart.
 # Print it again after adding a queue that is dedicated=True, live events, or mails that are received.
 # Each file stands below its name. To install and load them:
-#   … postroom deploy systemd{worker} | sudo awk '/^# file: /{{file=$3}} file{{print > file}}'
+#   … postroom deploy systemd{plan.deploy_flags} | sudo awk '/^# file: /{{file=$3}} file{{print > file}}'
 #   sudo systemctl daemon-reload && sudo systemctl enable {target} && sudo systemctl restart {target}
 # To run new code: sudo systemctl restart {target}
 {"".join(units)}
 # file: /etc/systemd/system/{target}
 [Unit]
-Description=Postroom: the workers of all queues
+Description=Postroom: the workers of {served}
 {lines}
 [Install]
 WantedBy=multi-user.target

@@ -3,10 +3,12 @@
 import hashlib
 import json
 import re
+from collections.abc import Sequence
 from typing import Final
 
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry
+from postroom.core.queues.groups import declared_groups, excluded_queues, expand_groups
 from postroom.errors import BrokerError
 
 from .listing import ListedQueue, list_queues_in_broker
@@ -15,23 +17,31 @@ SHARED_CONSUMER: Final = "shared"
 MAX_LABEL_LENGTH: Final = 54  # Kubernetes allows 63, and KEDA names its autoscaler keda-hpa-NAME
 
 
-def queues_by_consumer() -> dict[str, list[str]]:
+def queues_by_consumer(excluded: Sequence[str] = ()) -> dict[str, list[str]]:
     """Returns the queues of each consumer: ``shared``, and ``queue-NAME`` for each dedicated queue. A dedicated queue
-    comes first in its list, before its companions."""
+    comes first in its list, before its companions. The ``excluded`` groups and queues are left out. Raises
+    UnknownQueue."""
     assignments = registry.assignments()
     companions = {name for each in assignments.values() for name in each.companions}
+    left_out = excluded_queues(excluded, declared_groups(), assignments)
     found: dict[str, list[str]] = {}
     for queue, each in assignments.items():
-        if queue not in companions:
+        if queue not in companions and queue not in left_out:
             name = kubernetes_label(f"queue-{queue}") if each.options.dedicated else SHARED_CONSUMER
             found.setdefault(name, []).extend([queue, *each.companions])
     return {name: list(dict.fromkeys(queues)) for name, queues in found.items()}
 
 
-def backlog_as_json(broker: Broker) -> str:
+def queues_by_group_consumer(groups: Sequence[str]) -> dict[str, list[str]]:
+    """Returns the queues of the consumer ``group-NAME`` for each of these groups."""
+    declared, assignments = declared_groups(), registry.assignments()
+    return {kubernetes_label(f"group-{group}"): expand_groups([group], declared, assignments) for group in groups}
+
+
+def backlog_as_json(broker: Broker, excluded: Sequence[str] = ()) -> str:
     """Returns, for each consumer, how many events are ready or in hand in those of its queues that are not paused.
     Raises BrokerError, so that an autoscaler does not mistake an outage for an empty queue."""
-    served = queues_by_consumer()
+    served = queues_by_consumer(excluded) | queues_by_group_consumer(list(declared_groups()))
     listed = list_queues_in_broker(broker, list({queue for queues in served.values() for queue in queues}))
     events = {state.queue: _events(state) for state in listed.queues}
     return json.dumps({name: sum(events[queue] for queue in queues) for name, queues in served.items()}) + "\n"

@@ -14,7 +14,7 @@ from django.core.mail import send_mail
 from django.test import Client
 from django.utils.html import escape
 
-from postroom import Bury, Queue, assign_queue, find_jobs, queue_json_publish
+from postroom import Bury, Queue, assign_queue, find_jobs, job, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import CancelOutcome
@@ -24,7 +24,7 @@ from postroom.core.consumer.metrics_records import (
     MetricsRecord,
     Outcomes,
 )
-from postroom.core.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker, current
 from postroom.django.dashboard.watch import watch
 from postroom.operate.events.dead import move
 from testbed.waiting import PATIENCE, eventually
@@ -123,6 +123,18 @@ def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
         return without_times(staff.get("/queues/?live").json()["html"]) in without_times(text(staff, "/queues/"))
 
     eventually(has_the_live_part)
+
+
+def test_the_queues_are_filtered_by_group(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    registry = current().registry
+    monkeypatch.setattr(registry, "queues", dict(registry.queues))
+    monkeypatch.setattr(registry, "assignments", dict(registry.assignments))
+    for name, group in (("render", "gpu"), ("train", "gpu"), ("tidy", "low")):
+        job(name, group=group)(lambda: None)
+    page = text(staff, "/queues/?group=gpu")
+    assert re.findall(r'id="queue-(\w+)"', page) == ["render", "train"]
+    assert "<option selected>gpu</option><option>low</option>" in page
+    assert "No queue of the group" in text(staff, "/queues/?group=gpu&find=tidy")
 
 
 def test_of_many_queues_those_with_problems_are_listed(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,12 +41,12 @@ if (live) {
   timer = setTimeout(refresh, every);
 }
 
-// The list of queues follows what is typed into its search field.
+// The list of queues follows what is typed into its search field, and the chosen group.
 live?.addEventListener("input", ({ target }) => {
-  if (target.id !== "find-queue") return;
+  if (target.id !== "find-queue" && target.id !== "find-group") return;
   const address = new URL(location.href);
-  if (target.value) address.searchParams.set("find", target.value);
-  else address.searchParams.delete("find");
+  if (target.value) address.searchParams.set(target.name, target.value);
+  else address.searchParams.delete(target.name);
   history.replaceState(history.state, "", address);
   latest++;
   clearTimeout(timer);
