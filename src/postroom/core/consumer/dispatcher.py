@@ -6,6 +6,8 @@ more are sent ahead, and wait in the executor for the same slots. A slot is free
 The pool's size says how many slots are free, and where. If queues compete for them:
 
 - A free slot goes to the queue that holds the fewest, and among those to the one that has had the least time.
+- The slots and the time of a queue with a higher ``priority`` count less, and lower ones compete with it only for
+  every fifth turn.
 - While a queue waits for a slot, no other gets further events for the slots that it holds. So these become free.
 """
 
@@ -20,6 +22,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.job_priority import PriorityTurns, weight
+
 from .active_queues import ActiveQueues
 from .executor_process import ExecutorProcess
 from .executors import Executors
@@ -30,7 +34,11 @@ from .sizing.size import PoolSize
 SHORTLIST: Final = 8
 RANKING_INTERVAL: Final = 0.05
 """If more than twice so many queues compete, all are ranked only once in this many seconds. In between, free slots go
-to the first few that have not had their turn since, and to queues that have just begun to wait."""
+to the first few that have not had their turn since, and to queues that have just begun to wait. A queue that
+declares a priority always takes part."""
+
+Rank = tuple[float, float, float, int, str]
+"""The queue with the lowest rank is next. The last item is its name."""
 
 Run = Callable[[ExecutorProcess, QueueState, list[InFlightEvent], int], None]
 """Sends events to an executor, with the number of slots that their queue then holds there."""
@@ -72,6 +80,9 @@ class Dispatcher:
         self._clock = 0.0  # An idle queue saves up no time: its count begins here again.
         self._turn = dict.fromkeys(self._competing, 0)
         self._turns = count(1)
+        self._weights = {queue.name: weight(queue.declaration.priority) for queue in queues}
+        self._prioritized = {queue for queue in queues if queue.declaration.priority}
+        self._priority_turns = PriorityTurns()
         self._ranking: deque[QueueState] = deque()  # the queues that have yet to get their turn, in order
         self._ranked: set[QueueState] = set()
         self._ranked_at_turn = 0
@@ -98,9 +109,9 @@ class Dispatcher:
         return queue.name in self._queues_by_name
 
     def ran(self, queue: QueueState, seconds: float) -> None:
-        """Adds ``seconds`` to the queue's run time, which decides its priority when queues compete."""
+        """Adds ``seconds`` to the queue's run time, which decides its rank when queues compete."""
         if queue.name in self._run_time:
-            self._run_time[queue.name] += seconds
+            self._run_time[queue.name] += seconds / self._weights[queue.name]
 
     def is_full_for(self, queue: QueueState) -> bool:
         """Returns whether the queue may hold more slots, but other queues occupy all that it can get."""
@@ -116,8 +127,8 @@ class Dispatcher:
         while ranking and not self._awaits_turn(ranking[0]):
             ranking.popleft()
         if now >= self._ranked_until or not ranking:
-            self._ranking = deque(sorted(queues, key=self._rank))
-            self._ranked = set(queues)
+            self._ranked = set(queues) - self._prioritized
+            self._ranking = deque(sorted(self._ranked, key=self._rank))
             self._ranked_at_turn = next(self._turns)
             self._ranked_until = now + RANKING_INTERVAL
             return queues
@@ -132,13 +143,14 @@ class Dispatcher:
         return bool(queue.waiting) and self._turn[queue.name] < self._ranked_at_turn
 
     def _share(self, queues: list[QueueState]) -> None:
-        """Gives the free slots to these competing queues one at a time, each to the queue that holds the fewest.
+        """Gives the free slots to these competing queues one at a time, each to the queue whose turn it is.
         Then sends further events for the slots that a queue holds, unless another queue needs a slot."""
-        turns = [self._rank(queue) for queue in queues if self._size.has_room_for(queue)]
-        heapq.heapify(turns)
+        turns: dict[int, list[Rank]] = {}  # a heap for each priority
+        for queue in filter(self._size.has_room_for, queues):
+            self._line_up(queue, turns)
         blocked = set()  # These queues were offered a slot, but none of their events may start now.
         while turns:
-            queue = self._competing[heapq.heappop(turns)[-1]]
+            queue = self._pop_next(turns)
             if not self._size.has_room_for(queue):
                 continue
             offers = [offer for offer in self._offers(queue, most_new=1) if offer.new_slots]
@@ -148,7 +160,7 @@ class Dispatcher:
             if not was_sent:
                 blocked.add(queue)
             elif queue.waiting:
-                heapq.heappush(turns, self._rank(queue))
+                self._line_up(queue, turns)
         waiting = [queue for queue in queues if queue.waiting and queue not in blocked]
         starved = list(islice(filter(self._wants_slot, waiting), 2))
         if len(starved) == 1:  # A queue does not starve itself.
@@ -157,10 +169,22 @@ class Dispatcher:
             for queue in waiting:
                 self._send_all(queue)
 
-    def _rank(self, queue: QueueState) -> tuple[int, float, float, int, str]:
+    def _line_up(self, queue: QueueState, turns: dict[int, list[Rank]]) -> None:
+        heapq.heappush(turns.setdefault(queue.declaration.priority, []), self._rank(queue))
+
+    def _pop_next(self, turns: dict[int, list[Rank]]) -> QueueState:
+        priority = min(self._priority_turns.eligible(turns), key=lambda priority: turns[priority][0])
+        rank = heapq.heappop(turns[priority])
+        if not turns[priority]:
+            del turns[priority]
+        return self._competing[rank[-1]]
+
+    def _rank(self, queue: QueueState) -> Rank:
         name = queue.name
+        slots = self._size.held(queue) / self._weights[name]
+        recent_time = self._size.recent_time(queue) / self._weights[name]
         total_time = max(self._run_time[name], self._clock)
-        return self._size.held(queue), self._size.recent_time(queue), total_time, self._turn[name], name
+        return slots, recent_time, total_time, self._turn[name], name
 
     def _send_all(self, queue: QueueState) -> None:
         while queue.waiting:
@@ -215,6 +239,7 @@ class Dispatcher:
             self._clock = max(self._run_time[queue.name], self._clock)
             self._run_time[queue.name] = self._clock
             self._turn[queue.name] = next(self._turns)
+            self._priority_turns.took_turn(queue.declaration.priority)
         queue.timing.served_at = time.monotonic()
         self._run(best.executor, queue, events, best.slots)
         self._size.count_slots()

@@ -166,7 +166,8 @@ class Gate:
         queue = self._queue
         if queue.declaration.kind.is_batch:
             return min(MAX_BATCH_PREFETCH, queue.declaration.batch_size * (queue.capacity.slots + 1))
-        return prefetch.held(queue.timing.mean, queue.capacity.slots) + undecided
+        held = prefetch.held(queue.timing.mean, queue.capacity.slots)
+        return max(held, queue.capacity.least_prefetch) + undecided
 
     def room_for_retries(self) -> int:
         """Returns how many events to fetch in addition, because as many await a retry in this consumer."""

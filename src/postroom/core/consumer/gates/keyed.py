@@ -176,7 +176,7 @@ class KeyedGate(Gate):
         rules = queue.declaration.keys
         if rules is None:
             return None
-        slots = queue.capacity.slots + queue.held_suspects
+        slots = queue.capacity.least_prefetch + queue.held_suspects
         if queue.suspects.are_recent:
             return KeyDemand(rules, slots)
         if queue.declaration.prefetch is not None:
@@ -233,9 +233,9 @@ class BrokerLines(KeyedGate):
         queue = self._queue
         # Events that wait here are ahead of other tenants and priorities, and would use up a rate before they start.
         if self.has_rate:
-            return queue.capacity.slots + undecided
+            return queue.capacity.least_prefetch + undecided
         ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.capacity.slots))
-        return queue.capacity.slots + ahead + undecided
+        return queue.capacity.least_prefetch + ahead + undecided
 
     def must_announce(self, demand: KeyDemand) -> bool:
         return demand != self.demand
@@ -270,5 +270,5 @@ class LocalKeys(KeyedGate):
             return self._limits.prefetch(queue.capacity.slots)
         if self._order is not None:
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
-            return queue.capacity.slots + prefetch.ahead(queue.timing.mean) + self.room_for_retries()
+            return queue.capacity.least_prefetch + prefetch.ahead(queue.timing.mean) + self.room_for_retries()
         return super().prefetch(undecided)

@@ -17,6 +17,7 @@ from typing import Final
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy import budgets
 from postroom.base.policy.budgets import Budget, Claim
+from postroom.base.policy.job_priority import reserve_delay
 from postroom.base.policy.report import Bottleneck
 from postroom.base.system import container
 from postroom.base.wire import headers as h
@@ -28,7 +29,7 @@ from postroom.core.queues.assign import HandlerKind
 from .executor_load import BUSY_SHARE, ExecutorLoad
 from .profile import Charge, Company, QueueProfile
 from .resources import Resources
-from .size import Bounds, Place, PoolSize, declared_bounds, is_elastic
+from .size import Bounds, Place, PoolSize, declared_bounds, is_elastic, mark_preferred
 from .usage import Usage
 
 ACTIVE_SECONDS: Final = 10.0
@@ -150,6 +151,8 @@ class AdaptiveSize(PoolSize):
             claim = Claim.GROWTH
         elif queue.declaration.dedicated:
             return True
+        elif not profile.may_use_reserve:
+            claim = Claim.GROWTH
         else:
             claim = Claim.LONG if profile.is_long else Claim.FIRST
         if profile.fits(claim):
@@ -326,6 +329,7 @@ class AdaptiveSize(PoolSize):
             self._measure_at = now + min(MAX_PAUSE, (time.thread_time() - cpu_time) / MEASURING_SHARE)
         self._core_budget.limits = budgets.core_limits(self._cores, self._core_budget.used_by_long)
         busy = [profile for profile in self._active.values() if profile.held or profile.queue.waiting]
+        self._delay_outranked(busy)
         self._book(now)
         if counter := next((executor for executor in self._loads if executor.accepts_events), None):
             self._resources.count_connections(counter, busy)
@@ -402,12 +406,23 @@ class AdaptiveSize(PoolSize):
             caps.append((int(connections) * processes, Bottleneck.CONNECTION_POOL))
         return caps
 
+    def _delay_outranked(self, busy: list[QueueProfile]) -> None:
+        """Rations the reserve for the queues whose priority is below that of a queue which a budget holds back."""
+        preferred = [profile for profile in busy if profile.queue.capacity.is_preferred and profile.queue.waiting]
+        held_back = [profile for profile in preferred if not profile.fits(Claim.GROWTH)]
+        highest = max((profile.queue.declaration.priority for profile in held_back), default=-math.inf)
+        outranked = [profile for profile in busy if profile.queue.declaration.priority < highest]
+        for profile in self._active.values():
+            profile.reserve_delay = 0.0
+        for profile in outranked:
+            profile.reserve_delay = reserve_delay(profile.queue.timing.mean or 0.0, len(outranked))
+
     def _book(self, now: float) -> None:
         """Books room in the budgets for the queue that has waited longest without a slot. A booking may hold up other
         queues, so the next one gets its turn after ``MAX_BOOKING``."""
         for profile in self._active.values():
             is_waiting = bool(profile.queue.waiting) and not profile.held and not profile.is_exempt
-            if not is_waiting or self.has_room_for(profile.queue):
+            if not is_waiting or not profile.may_use_reserve or self.has_room_for(profile.queue):
                 profile.passed_over_since = math.inf
             else:
                 profile.passed_over_since = min(profile.passed_over_since, now)
@@ -486,11 +501,11 @@ class AdaptiveSize(PoolSize):
         return max(least, self.processes + int(min(max(0, further), profile.ceiling.total))), bottleneck
 
     def _assign_slots(self, busy: list[QueueProfile], now: float) -> list[QueueState]:
-        """Gives each active queue the slots that it can expect, and returns those whose number has changed."""
+        """Gives each active queue the slots that it can expect, and returns those whose capacity has changed."""
         users = Counter(charge.budget for profile in busy for charge in profile.charges)
         for profile in busy:
             profile.active_at = now
-        changed = []
+        changed = mark_preferred([profile.queue for profile in busy if self.competes(profile.queue)])
         for name, profile in list(self._active.items()):
             queue = profile.queue
             is_at_rest = now - profile.active_at > ACTIVE_SECONDS

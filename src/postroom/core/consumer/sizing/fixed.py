@@ -9,7 +9,7 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.assign import HandlerKind
 
-from .size import Bounds, Place, PoolSize, declared_bounds, declares_size, spread
+from .size import Bounds, Place, PoolSize, declared_bounds, declares_size, mark_preferred, spread
 
 
 class FixedSize(PoolSize):
@@ -112,6 +112,7 @@ class FixedSize(PoolSize):
             fair_share = math.ceil(self._capacity / len(busy))
             expected = max(self.held(queue) + self._free, fair_share)
             queue.capacity.slots = min(self.bounds(queue).total, expected)
+        mark_preferred(busy)
         return busy
 
     def _busy_threads(self, executor: ExecutorProcess) -> int:

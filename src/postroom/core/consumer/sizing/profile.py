@@ -75,6 +75,8 @@ class QueueProfile:
         self.active_at = time.monotonic()
         self.passed_over_since = math.inf
         """Since when its jobs have waited without a slot."""
+        self.reserve_delay = 0.0
+        """The seconds after each job for which it must not claim or book the reserve."""
         self._booked: list[Budget] = []
 
         self.company = Company.WAITING
@@ -112,6 +114,10 @@ class QueueProfile:
     def is_measured(self) -> bool:
         """Whether it is known if the jobs compute, or they end too quickly for that to matter."""
         return self.has_ended or self._seconds > 0
+
+    @property
+    def may_use_reserve(self) -> bool:
+        return not self.reserve_delay or time.monotonic() - self._finished_at >= self.reserve_delay
 
     def recent_time(self, now: float) -> float:
         """Returns the run time of the jobs that have ended, as a decaying sum."""

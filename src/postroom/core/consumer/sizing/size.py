@@ -95,6 +95,7 @@ class PoolSize(ABC):
             queue.capacity.bottleneck = self.first_bottleneck(queue.declaration)
             queue.capacity.with_old_code = 0
             queue.capacity.has_reserve = False
+            queue.capacity.is_preferred = False
 
     # What the dispatcher asks
 
@@ -184,6 +185,19 @@ def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> Place:
     """Returns a place that is preferred if it has few slots of the queue, then many free ones, then few events."""
     workload = executor.workload
     return Place(executor, free, (-workload.slots.get(queue.name, 0), free, -workload.load[queue.name]))
+
+
+def mark_preferred(busy: Sequence[QueueState]) -> list[QueueState]:
+    """Marks those of the competing ``busy`` queues that have a higher priority than another, and returns the queues
+    whose mark has changed."""
+    lowest = min((queue.declaration.priority for queue in busy), default=0)
+    changed = []
+    for queue in busy:
+        is_preferred = queue.declaration.priority > lowest
+        if is_preferred != queue.capacity.is_preferred:
+            queue.capacity.is_preferred = is_preferred
+            changed.append(queue)
+    return changed
 
 
 def declares_size(queue: QueueDeclaration) -> bool:

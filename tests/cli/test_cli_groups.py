@@ -36,7 +36,7 @@ def shop(local: Project) -> Project:
     return local
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_group_is_listed_paused_and_resumed(shop):
     def listed(*names):
         return json.loads(shop.ok("queues", "--json", *names))["queues"]
