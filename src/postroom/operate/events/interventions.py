@@ -1,10 +1,9 @@
 """Stops running events, and runs delayed ones now. All functions raise BrokerError."""
 
+from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling, Unconfirmed
-
-from .retries import awaits_retry
 
 
 def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:

@@ -20,6 +20,7 @@ from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.message import Headers, Message, created
+from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState, Outcome
 from postroom.brokers.base import Broker
@@ -39,7 +40,6 @@ from . import flows
 from .abbreviations import abbreviates
 from .contents import in_attempt, mark
 from .outbox import read_outboxes
-from .retries import awaits_retry
 
 SEARCH_STATES: Final = tuple(
     map(str, (EventState.READY, EventState.DELAYED, EventState.RUNNING, "finished", EventState.DEAD, "flow"))

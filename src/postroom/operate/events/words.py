@@ -5,10 +5,9 @@ from typing import TYPE_CHECKING, Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
+from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState
 from postroom.core.queues.roles import role_of
-
-from .retries import is_retry
 
 if TYPE_CHECKING:
     from .search import SearchHit

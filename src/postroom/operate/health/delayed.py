@@ -8,9 +8,9 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.retries import is_retry
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError
-from postroom.operate.events.retries import is_retry
 
 from .listing import ListedQueue
 
