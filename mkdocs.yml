@@ -132,7 +132,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Migrate:
       - From Celery: migrate/celery.md
-      - From RQ or Dramatiq: migrate/others.md
+      - From RQ, Dramatiq, Huey or django-q2: migrate/others.md
   - Explanation:
       - Concepts and guarantees: concepts.md
       - Performance: performance.md
