@@ -1,9 +1,12 @@
 """``app.control`` and ``inspect()``, with a real consumer."""
 
 import socket
+from unittest import mock
 
 import pytest
 from celery import Celery, chain
+
+from postroom.extend import broker
 
 from .caller import calling
 from .published import app, record, spin
@@ -78,3 +81,12 @@ def test_a_command_that_cancels_a_task_revokes_it(caller, request):
     assert caller.command("cancel", "celery.celery", waiting.id, RESULT_BACKEND="postroom://").wait() == 0
     reader = Celery("reader", broker="postroom://", backend="postroom://", set_as_current=False)
     assert reader.AsyncResult(waiting.id).state == "REVOKED"
+
+
+def test_revoking_a_list_looks_up_only_the_tasks_that_a_queue_has(caller):
+    far = record.apply_async(["far"], countdown=7 * 86400)
+    kept = record.apply_async(["kept"], countdown=7 * 86400)
+    with mock.patch.object(broker(), "find", wraps=broker().find) as find:
+        app.control.revoke([far.id, *(f"ended-{number}" for number in range(20))])
+    assert {call.args[1] for call in find.call_args_list} <= {far.id}
+    assert [task.id for _, task in broker().peek_delayed("celery.celery", 10)] == [kept.id]

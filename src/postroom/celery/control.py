@@ -4,6 +4,7 @@ A node is a host with consumers of Celery's queues, and is called ``celery@HOST`
 """
 
 import logging
+import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -16,6 +17,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 
 from postroom.base.policy.report import ConsumerReport
+from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.base.wire.states import EventState
 from postroom.extend import MissingQueue, broker, current, relay_of_process, settings
@@ -185,10 +187,9 @@ def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
             (current().database or broker()).cancel(queue, task_id, False)
     for queue in queues(app):
         relay_of_process().settle(queue, settings().publish_timeout)  # the task may still be in the outbox
-        for task_id in wanted:
-            if (found := broker().find(queue, task_id)) is not None and found.due > FAR:
-                send_task(queue, revocations.stand_in(found.message.body), 0, joins=False)
-                broker().cancel(queue, task_id, False)
+        for task in _due_far_ahead(queue, wanted):
+            send_task(queue, revocations.stand_in(task.body), 0, joins=False)
+            broker().cancel(queue, task.id, False)
     running = {each.event: report.queue for report in _reports(app) for each in report.running}
     for task_id in wanted:
         if task_id not in running:
@@ -196,3 +197,14 @@ def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
         elif terminate:  # its executor does this too, unless it hangs in C
             broker().cancel(running[task_id], task_id, True)
     return {"ok": f"tasks {wanted} flagged as revoked"}
+
+
+def _due_far_ahead(queue: str, task_ids: list[str]) -> list[Message]:
+    """Returns those of the tasks that wait in this queue for longer than ``FAR``. An id that the queue does not have
+    costs no request."""
+    if broker().shows_events:
+        present = broker().unfinished(queue, task_ids).ids.intersection(task_ids)
+        found = (broker().find(queue, task_id) for task_id in present)
+        return [task.message for task in found if task is not None and task.due > FAR]
+    wanted = set(task_ids)
+    return [task for due, task in broker().peek_delayed(queue, sys.maxsize) if task.id in wanted and due > FAR]
