@@ -48,6 +48,7 @@ def test_queues_share_one_forked_pool_and_each_signal_is_sent_once(local: Projec
         shop.until(lambda: len(shop.records("started")) == 3)
         (shop.folder / "open").touch()
         shop.until(lambda: "tasks wait in celery.forgotten, which has no worker" in shop.log())
+        assert "start postroom worker -Q forgotten" in shop.log()
     expected = dict.fromkeys(["imported", *ONCE], 1) | dict.fromkeys(
         [*FOR_EACH_PROCESS, *FOR_EACH_TASK, "started"], 3
     )
