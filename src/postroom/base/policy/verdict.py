@@ -49,6 +49,8 @@ class Limits(Struct, frozen=True):
     in_place: bool = False
     handles_last_crash: bool = False
     in_lines: bool = False
+    until_next_run: float = math.inf
+    """The seconds until the next time of a schedule that waits for the event. No backoff is longer."""
 
 
 class Moment(Struct, frozen=True):
@@ -176,7 +178,11 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     if failed.kind is FailureKind.RETRY:
         return _retry(message, headers, failed.after, limits, moment)
     first_delay = limits.backoff if failed.backoff is None else failed.backoff
-    return _retry(message, headers, backoff(attempts, first_delay, moment.chance), limits, moment)
+    return _retry(message, headers, _backoff(attempts, first_delay, limits, moment), limits, moment)
+
+
+def _backoff(attempts: int, first_delay: float, limits: Limits, moment: Moment) -> float:
+    return min(backoff(attempts, first_delay, moment.chance), limits.until_next_run)
 
 
 def _after_uncounted_retry(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
@@ -263,7 +269,7 @@ def after_crash(message: Message, cause: ExitCause, limits: Limits, moment: Mome
         exhausted_limit = "max_attempts"
         reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
     else:
-        return _retry(message, headers, backoff(attempts, limits.backoff, moment.chance), limits, moment)
+        return _retry(message, headers, _backoff(attempts, limits.backoff, limits, moment), limits, moment)
 
     # A job that a flow has called reports its last crash to the flow.
     reports_last_crash = limits.handles_last_crash or h.STEP_OPTIONS in message.headers

@@ -44,6 +44,7 @@ FAILED_STEP: Final = "postroom-failed-step"  # the name of the flow's step in wh
 CANCELS: Final = "postroom-cancels"  # True: its handler does not run, now or later, for an event with this id
 
 PARENT: Final = "postroom-parent"  # the queue, a space, and the id of the event whose handler has published this one
+SCHEDULE: Final = "postroom-schedule"  # the schedule whose next run waits for this event: see ``schedule_header``
 STEP: Final = "postroom-step"  # the flow's step that gets the handler's result
 STEP_OPTIONS: Final = "postroom-step-options"  # a flow calls the job as a step, with these options as JSON
 RUNNER: Final = "postroom-runner"  # the token of an event that Postroom has published to resume a flow

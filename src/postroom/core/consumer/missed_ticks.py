@@ -6,6 +6,7 @@ time has replaced. When it has room again, the schedule's ``missed`` decides wha
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.tick_ids import due_of
@@ -13,6 +14,8 @@ from postroom.base.wire.tick_ids import due_of
 from .in_flight import InFlightEvent
 from .queue_state import QueueState
 from .settlement import Settlement
+
+_NOT_ON_NEW_TICKS: Final = h.OURS - {h.SCHEDULE}
 
 
 class MissedTicks:
@@ -53,7 +56,7 @@ class MissedTicks:
         message, schedule = event.delivery.message, queue.declaration.schedule
         if schedule is None or not queue.skips_ticks or queue.declaration.companions or event.delivery.returns:
             return False
-        due = due_of(queue.name, message.id) if h.OURS.isdisjoint(message.headers) else None
+        due = due_of(queue.name, message.id) if _NOT_ON_NEW_TICKS.isdisjoint(message.headers) else None
         return due is not None and schedule.has_replaced(
             due, datetime.fromtimestamp(self._settlement.moment().now, UTC)
         )

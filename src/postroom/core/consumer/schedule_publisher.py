@@ -30,6 +30,7 @@ from msgspec import Struct
 
 from postroom.base.policy.overlap import RunState, must_wait
 from postroom.base.schedules.schedule_doubts import doubt
+from postroom.base.schedules.schedule_header import with_schedule
 from postroom.base.schedules.schedule_times import Schedule, Tick
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.tick_ids import tick_id
@@ -155,6 +156,7 @@ class ScheduledQueue:
         self._timetable = timetable or Timetable()
         self._tick_waits = False  # a tick was published since the queue was last found to have room
         self._awaits_delayed = False  # the previous run is unfinished, although the queue is idle
+        self._may_pile_up = False  # at the latest check, no run had to wait for the previous one
         self._last_seen = 0.0  # when the previous run was last known to be unfinished
         self._broker = broker
         self._queue = queue
@@ -256,8 +258,9 @@ class ScheduledQueue:
         except MissingQueue:
             return times[:1]
         is_one_at_a_time = self.is_serial and figures.consumers <= 1
-        if self._schedule.missed == "all" and (is_one_at_a_time or not self.is_serial):
-            return times  # they may pile up
+        self._may_pile_up = self._schedule.missed == "all" and (is_one_at_a_time or not self.is_serial)
+        if self._may_pile_up:
+            return times
         previous = self._previous_run(figures)
         now = time.time()
         is_idle = not figures.ready and not figures.in_hand and self._broker.counts_exactly
@@ -297,8 +300,10 @@ class ScheduledQueue:
         if claim is None:
             return
         self._own = id
+        may_pile_up = self._may_pile_up or not self.forbids_overlap
+        headers = with_schedule(self.headers, self._schedule, may_pile_up=may_pile_up)
         messages = [
-            Message(tick_id(self._queue, due), msgspec.json.encode(Tick(due)), dict(self.headers), time.time())
+            Message(tick_id(self._queue, due), msgspec.json.encode(Tick(due)), dict(headers), time.time())
             for due in claim.times
         ]
         seconds = until - time.monotonic()

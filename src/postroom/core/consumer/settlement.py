@@ -15,6 +15,7 @@ from typing import Final
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Unrecorded, Verdict
+from postroom.base.schedules.schedule_header import until_next_run
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
@@ -529,4 +530,5 @@ class Settlement:
             in_place=gate.keeps_place(event),
             handles_last_crash=declared.policy.handles_last_crash,
             in_lines=gate.stores_retries,
+            until_next_run=until_next_run(event.delivery.message.headers, self.moment().now),
         )

@@ -15,7 +15,7 @@ from postroom.base.schedules.schedule_times import Tick
 from postroom.errors import OutboxError
 from postroom.extend import PublishOptions, assign_queue, find_route, message_of, send
 from postroom.extensions.schedules.previous_runs import PreviousRun, PreviousRuns, previous_run
-from postroom.extensions.schedules.publishing import due_times, problem_of
+from postroom.extensions.schedules.publishing import as_run_of, due_times, problem_of
 
 from .models import Schedule
 
@@ -74,6 +74,6 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
     if schedule.enabled and due:
         for time in due:
             options = PublishOptions(at=time if time > now else None, event_id=schedule.event_id(time))
-            send(route, [message_of(route, schedule.content(), options)], options)
+            send(route, [as_run_of(times, message_of(route, schedule.content(), options))], options)
         changes["latest"] = due[-1]
     return changes

@@ -123,10 +123,13 @@ class Items(Struct):
         return payload.function if isinstance(payload, Call) else ""
 
     def events(self, attempt: Attempt) -> list[Outgoing]:
-        """Returns the items' events, which inherit the flow's headers, priority and tenant. Raises WrongPayload."""
+        """Returns the items' events, which inherit the flow's headers, priority, tenant and schedule. Raises
+        WrongPayload."""
         own_headers = attempt.messages[0].headers
         functions = {location_of(function): function for function in self.functions}
-        inherited = attempt.events[0].headers
+        inherited = dict(attempt.events[0].headers)
+        if h.SCHEDULE in own_headers:
+            inherited[h.SCHEDULE] = own_headers[h.SCHEDULE]
         priority = h.priority(own_headers)
         events = []
         for item, payload in enumerate(self.payloads, 1):

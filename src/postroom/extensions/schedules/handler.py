@@ -33,7 +33,7 @@ from postroom.extensions.results.schedule_rows import ScheduleState
 
 from .changes import ScheduleEvent, StoredSchedule
 from .previous_runs import PreviousRun, PreviousRuns, previous_run
-from .publishing import due_times, problem_of
+from .publishing import as_run_of, due_times, problem_of
 from .store import ScheduleStore, Version
 
 log = logging.getLogger("postroom")
@@ -102,7 +102,7 @@ def _advance(
         if schedule.times.missed != "all":
             due = due[-1:]  # Several would run beside each other.
         payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
-        outgoing = [message_for(schedule, tick_id(schedule.name, time)) for time in due]
+        outgoing = [as_run_of(schedule.times, message_for(schedule, tick_id(schedule.name, time))) for time in due]
     except Exception as error:  # A deploy may mend it. The others must not wait for that.
         if schedule.problem != problem_of(error):
             log.exception("the schedule %r cannot enqueue its job", schedule.name)

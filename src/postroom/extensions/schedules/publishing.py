@@ -3,8 +3,11 @@
 from datetime import datetime, timedelta
 from typing import Final
 
+from msgspec.structs import replace
+
+from postroom.base.schedules.schedule_header import with_schedule
 from postroom.base.schedules.schedule_times import Schedule
-from postroom.base.wire.message import id_for_job
+from postroom.base.wire.message import Message, id_for_job
 from postroom.errors import UnknownQueue
 from postroom.extend import find_route
 
@@ -20,6 +23,11 @@ def due_times(times: Schedule, first: datetime, now: datetime, until: datetime) 
         due.append(following)
         following = times.after(following)
     return due, following
+
+
+def as_run_of(times: Schedule, message: Message) -> Message:
+    """Returns the message as a run of a stored schedule with these times."""
+    return replace(message, headers=with_schedule(message.headers, times, may_pile_up=times.missed == "all"))
 
 
 def problem_of(error: Exception) -> str:

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from postroom import Drop, Retry, Run, Tick, flow, job
 from postroom.base.policy.overlap import MAX_UNKNOWN
+from postroom.base.schedules.schedule_header import until_next_run
 from postroom.base.schedules.schedule_times import Schedule as Times
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.tick_ids import tick_id
@@ -232,3 +233,18 @@ def test_a_schedule_waits_until_its_previous_run_has_ended(postroom, db, monkeyp
         schedule = kind(queue, latest, is_flow)
         state(Previous(queue, schedule.previous_id, postroom, monkeypatch, stack))
         assert schedule.starts_a_run() != WAITS[state][is_overdue]
+
+
+@pytest.mark.parametrize("kind", [InCode, AtRunTime, InDjango])
+def test_a_run_names_the_schedule_that_waits_for_it(postroom, db, django_capture_on_commit_callbacks, kind):
+    def sync() -> None: ...
+
+    queue = f"sync-{new_id().lower()}"
+    with ExitStack() as stack:
+        stack.callback(runtime.swap, runtime.swap(runtime.current().copy()))
+        job(queue)(sync)
+        schedule = kind(queue, TIMES.after(datetime.now(UTC) - timedelta(seconds=60)), is_flow=False)
+        with django_capture_on_commit_callbacks(execute=True):
+            assert schedule.starts_a_run()
+        (run,) = broker().peek(queue, 1)
+        assert until_next_run(run.headers, now=10) == 20
