@@ -1,6 +1,7 @@
 """``event_status``, on queues in memory."""
 
 import asyncio
+import importlib
 from collections.abc import Iterator
 from typing import get_args
 
@@ -9,6 +10,7 @@ import pytest
 
 from postroom import (
     Bury,
+    Drop,
     EventStatus,
     Progress,
     Queue,
@@ -18,6 +20,7 @@ from postroom import (
     cancel_event,
     event_status,
     flow,
+    job,
     notify_flow,
     queue_json_publish,
 )
@@ -207,3 +210,37 @@ def test_ids_that_no_event_can_have(postroom: Room) -> None:
 def test_its_states_are_those_of_brokers_and_searches():
     assert set(get_args(State)) == set(EventState) - {EventState.IN_HAND}
     assert set(SEARCH_STATES) - set(EventState) == {"finished", "flow"}
+
+
+@pytest.mark.parametrize("options", [{}, {"keep_results": 3600}])
+def test_the_phase_says_what_became_of_a_job(postroom: Room, options: dict) -> None:
+    @job(**options)
+    def work(ending: str) -> None:
+        if ending == "dead":
+            raise Bury("no paper")
+        if ending == "dropped":
+            raise Drop("not needed")
+
+    ids = {ending: work.enqueue(ending) for ending in ("succeeded", "dead", "dropped", "cancelled")}
+    assert work.status(ids["succeeded"]).phase == "ready"
+    assert work.status(work.with_options(delay=60).enqueue("succeeded")).phase == "scheduled"
+    work.cancel(ids["cancelled"])
+    postroom.drain(raises=False)
+    assert [work.status(job_id).phase for job_id in ids.values()] == list(ids)
+    assert work.status("never enqueued").phase == "unknown"
+
+
+def test_the_phase_says_why_a_job_is_delayed(simulated) -> None:
+    app = importlib.import_module("tests.apps.failing_schedules")
+    simulated.consumer("--queue", "in_a_step", app=app.__name__)
+    flow_id = app.in_a_step.enqueue()
+    simulated.until(lambda: app.in_a_step.status(flow_id).phase == "sleeping")
+    simulated.until(lambda: app.in_a_step.status(flow_id).phase == "retrying")
+
+
+def test_a_job_that_has_raised_retry_is_retrying(simulated) -> None:
+    app = importlib.import_module("tests.apps.user_schedules")
+    sync = app.JOBS["plain"]
+    job_id = sync.enqueue(app.UNREACHABLE)
+    simulated.consumer("--queue", "plain", app=app.__name__)
+    simulated.until(lambda: sync.status(job_id).phase == "retrying")

@@ -106,8 +106,8 @@ def test_only_a_guest_who_got_the_mail_and_has_not_joined_is_reminded_once(clien
 
     client.post(f"/join/{tokens.make(bob)}/", {"name": "Bob", "password": "difference engine"})
     postroom.drain(timeouts=False)
-    assert follow_up.status(bob.flow_id).state == "done"
-    assert follow_up.status(eve.flow_id).state != "done"
+    assert follow_up.status(bob.flow_id).phase == "succeeded"
+    assert follow_up.status(eve.flow_id).phase != "succeeded"
 
     mailoutbox.clear()
     postroom.drain()
@@ -116,7 +116,7 @@ def test_only_a_guest_who_got_the_mail_and_has_not_joined_is_reminded_once(clien
     assert reminder.subject == "Reminder: Ada invites you to Babbage & Co"
     assert tokens.invitation_of(re.search(r"/join/(\S+)/", reminder.body)[1]) == eve
     assert [guest.state for guest in Invitation.objects.order_by("email")] == ["joined", "refused", "reminded"]
-    assert follow_up.status(eve.flow_id).state == "done"
+    assert follow_up.status(eve.flow_id).phase == "succeeded"
 
 
 def test_join_with_an_account(client, team, ada, make_user):

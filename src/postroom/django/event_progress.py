@@ -56,11 +56,11 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
     except PostroomError as error:
         return HttpResponse(str(error), status=503, content_type="text/plain")
     state: str = status.state
-    if state == "unknown" and status.outcome is None:
+    if status.phase == "unknown":
         if seen in ("", "ready") and _may_come(signed, event_id):
-            state, status = "ready", structs.replace(status, state="ready")
+            state, status = "ready", structs.replace(status, state="ready", phase="ready")
         elif seen in ENDING:  # The history learns of an ending a moment later.
-            state, status = ENDING[seen], structs.replace(status, state="running")
+            state, status = ENDING[seen], structs.replace(status, state="running", phase="running")
     told = {"state": state, "html": shown(queue, event_id, status)}
     return JsonResponse(told, headers={"Cache-Control": "no-store"})
 
@@ -78,7 +78,7 @@ def _may_come(signed: str, event_id: str) -> bool:
 
 def shown(queue: str, event_id: str, status: EventStatus) -> SafeString:
     """Renders the progress template, which a project may override."""
-    fraction = 1.0 if status.outcome == "succeeded" else status.progress and status.progress.fraction
+    fraction = 1.0 if status.phase == "succeeded" else status.progress and status.progress.fraction
     context = {
         "queue": queue,
         "job_id": event_id,

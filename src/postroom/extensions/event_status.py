@@ -1,48 +1,61 @@
 """``event_status``: where an event is, and what became of it."""
 
-from typing import Any, Literal, cast
+from typing import Any, Final, Literal, cast
 
 from msgspec import structs
 
 from postroom.base.system.threads import refuse_on_a_loop
+from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
+from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState
 from postroom.extend import QueueLike, Route, broker, find_route
 
-from .locate import locate
+from .locate import EventFacts, locate
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 """The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
 
+Phase = Literal[
+    "scheduled",
+    "ready",
+    "running",
+    "retrying",
+    "sleeping",
+    "waiting",
+    "succeeded",
+    "dead",
+    "cancelled",
+    "dropped",
+    "unknown",
+]
+
+_PHASES: Final = {"delayed": "scheduled", "failed": "dead"}
+"""The states and outcomes for which the dashboard has another word."""
+
 
 class EventStatus(ResponseStruct, frozen=True):
-    """A job at one moment. A FastAPI endpoint can return it, and ``dict(status)`` is its JSON data. Its states
-    are:
-
-    - ``delayed``: it is not due yet, or waits for its next attempt
-    - ``ready``: it waits for a worker
-    - ``running``
-    - ``waiting``: it is a flow that waits for its parallel steps, or for ``notify_flow``
-    - ``done``
-    - ``dead``: it is a dead letter, or was one
-    - ``unknown``: it is not in its queue, and no result is kept. ``outcome`` says whether it has ended. On RabbitMQ,
-      a ready job without ``keep_results`` is ``unknown`` too
+    """A job at one moment. A FastAPI endpoint can return it, and ``dict(status)`` is its JSON data.
 
     Attributes:
-        state: One of the states above.
+        phase: What became of the job, in the dashboard's words. Until its end, it is ``scheduled``, ``ready``,
+            ``running`` or ``retrying``, and a flow can be ``sleeping`` or ``waiting``. Then it is ``succeeded``,
+            ``dead``, ``cancelled`` or ``dropped``. It is ``unknown`` if nothing is found about the job.
         attempt: The number of the latest attempt, or of the next one; 1 at first.
         error: What the last attempt failed with, why the job has ended without a result, or why its result was not
             kept.
-        due: In how many seconds it is due, if it is delayed.
+        due: In how many seconds it is due, if it is scheduled, retrying or sleeping.
         progress: What the job has reported, while it runs. For a flow that waits, how many of its parallel steps
             are done.
         result: What the job has returned, as JSON data, if the queue has ``keep_results``.
-        outcome: ``succeeded``, ``failed``, ``cancelled`` or ``dropped``, for as long as the history knows. None if
-            the job has not ended, or is not known.
+        state: An older, partial form of ``phase``: ``delayed``, ``ready``, ``running``, ``waiting``, ``done`` if a
+            result is kept, ``dead``, or else ``unknown``.
+        outcome: An older, partial form of ``phase``: ``succeeded``, ``failed``, ``cancelled``, ``dropped``, or else
+            None.
     """
 
     state: State
@@ -52,10 +65,14 @@ class EventStatus(ResponseStruct, frozen=True):
     progress: Progress | None = None
     result: Any = None
     outcome: Literal["succeeded", "failed", "cancelled", "dropped"] | None = None
+    phase: Phase = "unknown"
 
     def __post_init__(self) -> None:
         if self.outcome is None and self.state in ("done", "dead"):
             structs.force_setattr(self, "outcome", "succeeded" if self.state == "done" else "failed")
+        if self.phase == "unknown":
+            known = self.outcome or self.state
+            structs.force_setattr(self, "phase", _PHASES.get(known, known))
 
 
 JobStatus = EventStatus
@@ -97,4 +114,16 @@ def _status(declared: Route[Any], event_id: str) -> EventStatus:
             error = f"its result cannot be read: {problem}"
     state = cast("State", facts.state.value)
     outcome: Any = None if facts.outcome is None else facts.outcome.value
-    return EventStatus(state, facts.attempt, error, facts.due, facts.progress, result, outcome)
+    status = EventStatus(state, facts.attempt, error, facts.due, facts.progress, result, outcome)
+    if facts.state is EventState.DELAYED:
+        return structs.replace(status, phase=_phase_of_delayed(facts))
+    return status
+
+
+def _phase_of_delayed(facts: EventFacts) -> Phase:
+    if facts.found is None:  # Only its flow's row says that it is delayed.
+        return "sleeping"
+    message = facts.found.message
+    if is_retry(message.headers, message.body):
+        return "retrying"
+    return "sleeping" if h.is_continuation(message.headers) else "scheduled"

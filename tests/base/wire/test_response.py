@@ -17,6 +17,7 @@ AS_JSON = {
     "progress": {"done": 1, "total": 4, "text": "page 1"},
     "result": None,
     "outcome": None,
+    "phase": "running",
 }
 
 
