@@ -12,6 +12,7 @@ from typing import Any, Final, NotRequired, get_args
 import msgspec
 
 from postroom.base.signals import Bury, NeedsNewerCode
+from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
@@ -54,6 +55,11 @@ _split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 def payload_type(what: str, function: Callable[..., Any], signature: inspect.Signature) -> Any:
     """Returns a TypedDict of the parameters in ``signature``. Raises DeclarationError if one of them has no name or
     cannot be JSON. ``what`` names the job or the flow."""
+    return checked_type(what, function, payload_fields(what, function, signature))
+
+
+def payload_fields(what: str, function: Callable[..., Any], signature: inspect.Signature) -> dict[str, Any]:
+    """Returns the fields of ``payload_type``. Raises DeclarationError."""
     parameters = signature.parameters
     for name, parameter in parameters.items():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
@@ -68,17 +74,24 @@ def payload_type(what: str, function: Callable[..., Any], signature: inspect.Sig
             f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
             "they name outside `if TYPE_CHECKING`"
         ) from error
-    fields = {
+    return {
         name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]
         for name, parameter in parameters.items()
     }
+
+
+def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, Any]) -> Any:
+    """Returns a TypedDict of these fields. Raises DeclarationError if one of them cannot be JSON."""
     payload = arguments_type(function.__name__, fields)
     try:
         problem = "" if decoded_by_pydantic(payload) else trouble(payload)
     except TypeError as error:
         problem = str(error)
     if problem:
-        given = [part for name in parameters for part in (parameters[name].default, *get_args(annotations[name]))]
+        given = [parameter.default for parameter in signature_of(function).parameters.values()]
+        given += fields.values()
+        for part in given:
+            given.extend(get_args(part))
         hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else union_hint(problem)
         raise DeclarationError(f"the arguments of {what} must be JSON, such as ids: {problem}{hint}")
     return payload
@@ -122,22 +135,25 @@ class Arguments:
         self._signature = signature
         self._positional: list[str] = []
         self.defaults: dict[str, Any] = {}
-        for parameter in signature.parameters.values():
+        named = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
+        self.takes_any_keyword = len(named) < len(signature.parameters)
+        for parameter in named:
             if parameter.kind is not parameter.KEYWORD_ONLY:
                 self._positional.append(parameter.name)
             if parameter.default is not parameter.empty:
                 self.defaults[parameter.name] = parameter.default
         self._markers = [name for name, default in self.defaults.items() if is_marker(default)]
-        self.names = frozenset(signature.parameters)
+        self.names = frozenset(parameter.name for parameter in named)
         self._required = self.names.difference(self.defaults).union(self._markers)
-        self.by_name = bool(self.names)
+        self.by_name = bool(signature.parameters)
         """Whether a payload has arguments by their names."""
 
     def payload(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the payload of a call. Raises WrongPayload."""
         # ``Signature.bind`` would take as long as the rest of a bulk enqueue, so it only explains a mistake.
         payload = dict(zip(self._positional, args, strict=False), **kwargs)
-        if len(payload) != len(args) + len(kwargs) or not self._required <= payload.keys() <= self.names:
+        allowed = payload.keys() if self.takes_any_keyword else self.names
+        if len(payload) != len(args) + len(kwargs) or not self._required <= payload.keys() <= allowed:
             self._refuse_call(args, kwargs)
         if not are_plain(payload):
             self._refuse_markers(payload.items())
@@ -159,11 +175,11 @@ class Arguments:
 
     def named(self, payload: Any) -> Mapping[str, Any]:
         """Returns the arguments in a payload by their names."""
-        return payload if self.names else {}  # The payload of a schedule is a Tick.
+        return payload if self.by_name else {}  # The payload of a schedule is a Tick.
 
     def adapted_body(self, event: Message, clock: Callable[[], float]) -> bytes:
         """Returns the body to decode for an event. Raises NeedsNewerCode."""
-        if h.CALL in event.headers:
+        if h.CALL in event.headers and not self.takes_any_keyword:
             try:
                 self._validate_names(event.body)
             except (msgspec.DecodeError, ValueError, RecursionError):

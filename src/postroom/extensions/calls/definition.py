@@ -92,7 +92,7 @@ class JobDefinition(Struct, frozen=True, eq=False):
         """Returns the content for arguments that somebody has typed, perhaps in the place of an event with the
         ``original`` headers."""
         arguments = self.arguments
-        if not (isinstance(arguments, Arguments) and arguments.names and isinstance(data, dict)):
+        if not (isinstance(arguments, Arguments) and arguments.by_name and isinstance(data, dict)):
             return Content(self.route.encode(data))
         if self._is_tick(data):
             return self.tick_content()

@@ -19,6 +19,7 @@ from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, refuse
 from postroom.extensions.calls.arguments import Arguments, payload_type
 from postroom.extensions.calls.definition import JobDefinition
 from postroom.extensions.calls.function import DeclaredFunction
+from postroom.extensions.calls.keywords_codec import codec_of_job
 
 from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names
 from .observer import Observed
@@ -188,10 +189,16 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     signature = _signature(name, options, function)
     name = function.__name__ if name is None else name
     is_periodic = options.get("every") is not None
-    takes_ticks = is_periodic and not signature.parameters
-    payload = Any if takes_ticks else payload_type(f"job {function.__qualname__}", function, signature)
-    declared = DeclaredFunction(function)
+    what = f"job {function.__qualname__}"
     arguments = Arguments(name, signature)
+    codec = codec_of_job(what, function, signature) if arguments.takes_any_keyword else None
+    if codec is not None:
+        payload = codec.type
+    elif is_periodic and not signature.parameters:
+        payload = Any  # It gets the schedule's ticks.
+    else:
+        payload = payload_type(what, function, signature)
+    declared = DeclaredFunction(function)
     handler = _handler(declared, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
     own_options = {option: value for option, value in options.items() if option != "queue"}
@@ -199,6 +206,8 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
         assignment = _assignment_on_own_queue(name, payload, handler, own_options)
     else:
         assignment = assignment_on_shared(shared, name, payload, handler, own_options)
+    if codec is not None:
+        assignment.route.codec = codec
     definition = JobDefinition(declared, arguments, assignment.route, bool(options), is_periodic)
     assignment = structs.replace(assignment, calls=definition)
     if shared is None:
@@ -227,7 +236,11 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
         raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
     check_names(what, options, JobOptions, DeclarationError)
     signature = signature_of(function)
-    required = [name for name, parameter in signature.parameters.items() if parameter.default is parameter.empty]
+    required = [
+        name
+        for name, parameter in signature.parameters.items()
+        if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
+    ]
     if options.get("every") is not None and required:
         raise DeclarationError(
             f"{what} has a schedule, which passes no arguments: give {', '.join(required)} a default, or set a "

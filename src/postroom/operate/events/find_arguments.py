@@ -43,6 +43,9 @@ class ArgumentFilter:
         else:
             arguments = {parameter.name: _annotation_of(function, parameter.name) for parameter in parameters}
         _check(what, wanted)
+        if arguments and parameters and parameters[-1].kind is parameters[-1].VAR_KEYWORD:
+            del arguments[parameters[-1].name]
+            arguments = {path.partition(".")[0]: Any for path in wanted} | arguments
         self._wanted: list[tuple[list[str], list[Any], Any]] = []
         for path, value in wanted.items():
             annotations = [Any] if arguments is None else annotations_at(what, path, arguments)

@@ -1,0 +1,65 @@
+"""Validates the arguments of a job that takes ``**kwargs``. They are stored beside the others, in one JSON object."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any, Final, NotRequired, Required, get_args, get_origin, get_type_hints
+
+from postroom.base.wire.codec import Codec, arguments_type
+from postroom.base.wire.secret import mentions_secret
+
+from .arguments import SHAPES, checked_type, fields_in, payload_fields
+
+MAX_CACHED_CODECS: Final = 256
+
+
+class KeywordsCodec(Codec[Any]):
+    """Keeps the fields that the TypedDict ``named`` lacks, and validates each of them as a ``keyword_type``.
+
+    It delegates to a codec for the names that a call has, so a keyword behaves exactly like a declared parameter.
+    """
+
+    def __init__(self, named: Any, keyword_type: Any) -> None:
+        super().__init__(named)
+        self.has_secrets = mentions_secret(named) or mentions_secret(keyword_type)
+        self._fields = get_type_hints(named, include_extras=True)
+        self._keyword_type = keyword_type
+        self._codec_with = lru_cache(MAX_CACHED_CODECS)(self._new_codec)
+
+    def encode(self, queue: str, payload: Any) -> bytes:
+        return self._codec_for(payload).encode(queue, payload)
+
+    def decode(self, body: bytes) -> Any:
+        return self._codec_for(fields_in(body)).decode(body)
+
+    def convert(self, data: Any) -> Any:
+        return self._codec_for(data).convert(data)
+
+    def _codec_for(self, payload: object) -> Codec[Any]:
+        names = map(str, payload) if isinstance(payload, Mapping) else ()
+        return self._codec_with(tuple(name for name in names if name not in self._fields and name != SHAPES))
+
+    def _new_codec(self, keywords: tuple[str, ...]) -> Codec[Any]:
+        fields = self._fields | dict.fromkeys(keywords, NotRequired[self._keyword_type])
+        return Codec(arguments_type(self.type.__name__, fields))
+
+
+def codec_of_job(what: str, function: Callable[..., Any], signature: inspect.Signature) -> Codec[Any]:
+    """Returns the codec for a job whose last parameter is ``**kwargs``. Raises as ``payload_type`` does."""
+    *named, keywords = signature.parameters.values()
+    fields = payload_fields(what, function, inspect.Signature([*named, keywords.replace(kind=keywords.KEYWORD_ONLY)]))
+    keyword_type = fields.pop(keywords.name)
+    if getattr(get_origin(keyword_type), "__name__", "") == "Unpack":  # of typing or of typing_extensions
+        fields |= _unpacked_fields(get_args(keyword_type)[0])
+        keyword_type = Any
+    checked_type(what, function, {**fields, keywords.name: keyword_type})
+    return KeywordsCodec(checked_type(what, function, fields), keyword_type)
+
+
+def _unpacked_fields(typed_dict: Any) -> dict[str, Any]:
+    """Returns the fields of a TypedDict, in a form that does not depend on its option ``total``."""
+    fields = get_type_hints(typed_dict, include_extras=True)
+    for name in typed_dict.__optional_keys__:
+        if get_origin(fields[name]) not in (Required, NotRequired):
+            fields[name] = NotRequired[fields[name]]
+    return fields
