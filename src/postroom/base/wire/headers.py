@@ -52,6 +52,7 @@ RUNNER: Final = "postroom-runner"  # the token of an event that Postroom has pub
 REPLY_TO: Final = "postroom-reply-to"  # the address for the reply: the event is a request
 CORRELATION: Final = "postroom-correlation-id"  # the id that the reply carries, if not the event's
 DEADLINE: Final = "postroom-deadline"  # seconds since the epoch: when the event expires
+LIFETIME: Final = "postroom-lifetime"  # seconds after its publish at which a schedule's event expires
 ERROR: Final = "postroom-error"  # on a reply that carries an error: the exception's name
 
 TRACEBACK: Final = "postroom-traceback"  # of the latest failure
@@ -63,7 +64,7 @@ REASON: Final = "postroom-reason"  # a sentence: why it was buried
 HOST: Final = "postroom-host"  # where it was buried
 
 _OF_A_BURIAL: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
-_OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE)
+_OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
 _OF_FAILURES: Final = (
     ATTEMPTS,
     RETRIES,

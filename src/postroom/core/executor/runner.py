@@ -237,6 +237,8 @@ class QueueRunner:
     def _check(self, item: Item) -> None:
         headers = item.headers
         deadline = h.moment(headers, h.DEADLINE)
+        if h.LIFETIME in headers and (lifetime := h.moment(headers, h.LIFETIME)):
+            deadline = item.published + lifetime
         if deadline is not None:
             seconds_late = self.clock() - deadline
             if seconds_late >= 0 and not self._has_begun(item):

@@ -124,6 +124,9 @@ def tick_headers(assignment: Assignment) -> Headers:
     code. They have the version, and for a job the keys that its defaults give."""
     route = assignment.route
     headers = _headers_of(route, NO_OPTIONS)
+    if route.expires:  # All ticks get the same headers, so these cannot name a point in time.
+        del headers[h.DEADLINE]
+        headers[h.LIFETIME] = _default_lifetime(route, NO_OPTIONS)
     if assignment.calls is None or not route.has_keys:
         return headers
     with suppress(Exception):  # The defaults may be no keys, and a key function is the application's.
@@ -189,6 +192,8 @@ def _headers_of(route: Route[Any], options: PublishOptions) -> Headers:
         headers |= _priority(route, options.urgent, options.priority)
     if options.expires is not None:
         headers[h.DEADLINE] = time.time() + _seconds("expires", options.expires, route)
+    elif route.expires:
+        headers[h.DEADLINE] = time.time() + _default_lifetime(route, options)
     if options.timeout is not None or options.hard_timeout is not None:
         headers |= _time_limits(route, options.timeout, options.hard_timeout)
     if options.name is not None or route.queue.is_shared:
@@ -197,6 +202,13 @@ def _headers_of(route: Route[Any], options: PublishOptions) -> Headers:
         headers |= _publishers_headers(route, options.headers)
         check_headers(route.name, headers)
     return headers
+
+
+def _default_lifetime(route: Route[Any], options: PublishOptions) -> float:
+    """Returns the seconds from now until the job's own ``expires`` ends a call. A wait that was asked for does not
+    count, or else a call with a long delay could never run."""
+    debounce = 0.0 if route.uniqueness is None else route.uniqueness.debounce_max
+    return delay_in_seconds(route, options.delay, options.at) + debounce + route.expires
 
 
 def _publishers_headers(route: Route[Any], headers: Mapping[str, Header]) -> Headers:

@@ -1,6 +1,6 @@
 """``Queue``, which declares a queue's name, its payload type, its retries and its limits.
 
-With ``unique_by``, an event with a delay is compared when it is due. Events with ``expires`` and steps of flows
+With ``unique_by``, an event with a delay is compared when it is due. Steps of flows
 always run. A rate starts afresh when the queue's options change, after a purge, and after
 a crash or failover of PostgreSQL. Batch handlers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
 """
@@ -95,6 +95,8 @@ class Route(Generic[P]):
         self.codec: Codec[P] = Codec(Any)
         self.unique_by: PayloadKey | None = None
         self.uniqueness: Uniqueness | None = None
+        self.expires = 0.0
+        """The seconds after its due time at which an event expires by default, or 0 for never."""
 
     @staticmethod
     def of_job(queue: "Queue[Any]", job: str, payload: Any, options: Mapping[str, Any]) -> "Route[Any]":
@@ -174,6 +176,10 @@ class Route(Generic[P]):
     def is_outdated(self, event: Message) -> bool:
         """Returns whether the event's payload has an older version."""
         return self.version > 1 and _version_of(event) < self.version
+
+    def set_expiry(self, expires: float | timedelta | None) -> None:
+        """Validates and sets ``expires``. Raises DeclarationError."""
+        self.expires = _seconds(self.label, "expires", expires)
 
     def _check_retries_and_version(self) -> None:
         name = self.name

@@ -37,6 +37,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     priority: int
     queue: Queue[Any] | str | None
     timeout: float | timedelta | None
+    expires: float | timedelta | None
     concurrency: int | None
     processes: int | None
     max_concurrency: int | None
@@ -116,6 +117,8 @@ def job(name: Any = None, **options: Any) -> Any:
         timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
             the job, or an async job's task is cancelled. If it does not end, its process is killed, by default 8
             seconds later. The default is 300.
+        expires: The seconds after which a call is discarded instead of started or retried. They begin after its
+            delay and ``debounce_max``. A call's own ``expires`` replaces them. By default, calls do not expire.
         keep_results: The seconds for which the job's result, which must be JSON, and its output are kept: in the
             broker, or with RabbitMQ in the application's database. By default they are not kept.
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one job,
@@ -201,11 +204,12 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     declared = DeclaredFunction(function)
     handler = _handler(declared, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
-    own_options = {option: value for option, value in options.items() if option != "queue"}
+    own_options = {option: value for option, value in options.items() if option not in ("queue", "expires")}
     if shared is None:
         assignment = _assignment_on_own_queue(name, payload, handler, own_options)
     else:
         assignment = assignment_on_shared(shared, name, payload, handler, own_options)
+    assignment.route.set_expiry(options.get("expires"))
     if codec is not None:
         assignment.route.codec = codec
     definition = JobDefinition(declared, arguments, assignment.route, bool(options), is_periodic)
