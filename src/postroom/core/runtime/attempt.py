@@ -57,6 +57,7 @@ class Attempt(Struct, eq=False):
     output: BufferedOutput | None = None
     started: float = field(default_factory=time.time)
     has_failed: bool = False
+    step_max_attempts: int | None = None  # those that a flow has given to the step that is running
 
     def flush_output(self) -> None:
         if self.output is not None:

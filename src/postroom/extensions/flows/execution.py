@@ -297,6 +297,7 @@ class Execution:
             self._check_cancelled(step.name)
         self._report.step = step.reported_name
         self._attempt.restart_time_limit(step.options.timeout)
+        self._attempt.step_max_attempts = step.options.max_attempts
         if not self.reports_progress:
             self._attempt.events[0].progress(text=step.name)
             self.reports_progress = False  # our own report has just set it
@@ -364,6 +365,7 @@ class Execution:
         assert step.source is not None
         self._attempt.restart_time_limit()
         self._report.step = ""
+        self._attempt.step_max_attempts = None
         body, shape = result
         return structs.replace(step.source, shape=shape).text(), body
 
@@ -375,6 +377,7 @@ class Execution:
         self._attempt.restart_time_limit()
         if self._leave is not None:
             raise self._leave
+        self._attempt.step_max_attempts = None
         self._keep_key_if_used(step, error)
         self.journal.note_upcoming(step.name)
         attempt, queue = self._attempt.events[0].attempt, self.definition.queue

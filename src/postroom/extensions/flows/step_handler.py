@@ -98,6 +98,7 @@ class StepHandler(Struct):
     def _begin(self) -> None:
         key = step_key_in(self.event)
         self.attempt.steps = StepReport(reported_name(key.step, self.path))
+        self.attempt.step_max_attempts = self.max_attempts
         check_attempts(self.event.headers, self.max_attempts)
         self.attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
 

@@ -1,9 +1,15 @@
 """``current_job``: what a job knows about itself while it runs."""
 
+import sys
 from typing import Protocol, SupportsFloat
 
+from msgspec import structs
+
+from postroom.base.policy.retry_rule import RetryRule, rule_for
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Event
 from postroom.base.wire.message import Headers
-from postroom.extend import current_event
+from postroom.extend import Attempt, current, current_event, running
 
 
 class RunningJob(Protocol):
@@ -20,6 +26,14 @@ class RunningJob(Protocol):
     @property
     def attempt(self) -> int:
         """The number of this attempt, 1 at first."""
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job gets no further attempt if it fails now.
+
+        While an exception is being handled, the answer follows the ``retry_rules`` for that exception. Elsewhere it
+        is true only if no rule allows another attempt. In a flow, it applies to the running step. It does not foresee
+        ``Retry``, ``Bury``, ``max_crashes`` or ``expires``, and it is false in a direct call."""
 
     @property
     def headers(self) -> Headers:
@@ -62,6 +76,35 @@ def current_job() -> RunningJob:
         LookupError: No job is running here, or a batch of several is.
     """
     try:
-        return current_event()
+        event = current_event()
     except LookupError:
         raise LookupError("no single job is running here: call current_job() inside a job or a flow") from None
+    job = _JobEvent(*structs.astuple(event))
+    vars(job)["_running"] = running.get()
+    return job
+
+
+class _JobEvent(Event, frozen=True, dict=True):
+    """An event that knows its ``Attempt``, also on another thread. That is no field, so the event can still be
+    encoded."""
+
+    @property
+    def is_last_attempt(self) -> bool:
+        attempt: Attempt | None = vars(self).get("_running")
+        if attempt is None:
+            return False
+        return self.attempt >= _allowed_attempts(attempt, sys.exception())
+
+
+def _allowed_attempts(attempt: Attempt, error: BaseException | None) -> int:
+    """Returns how many attempts the event gets if it fails with ``error``, or else the most for any error."""
+    headers = attempt.messages[0].headers
+    if h.REPLY_TO in headers:
+        return 1  # The error is the request's reply.
+    job = current().registry.assignments[attempt.queue].for_event(headers)
+    default = attempt.max_attempts or attempt.step_max_attempts or job.route.max_attempts
+    if error is None:
+        rules = [job.retry_rules.get(Exception, RetryRule()), *job.retry_rules.values()]
+    else:
+        rules = [rule_for(error, job.retry_rules)]
+    return max(1 if rule.drop else rule.max_attempts or default for rule in rules)
