@@ -16,7 +16,8 @@ To declare a queue
     ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and ``register`` stores it. A job's function has
     the attribute ``DEFINITION``. A function that declares on the application's behalf is marked with ``declares``,
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
-    ``accepts_ticks`` says whether a type of payload can have a schedule.
+    ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
+    declaration behind a project's own decorator.
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
     ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the
@@ -111,6 +112,7 @@ __all__ = [
     "current_attempt",
     "current_event",
     "declares",
+    "declaring_function",
     "delay_in_seconds",
     "find_assignment",
     "find_queue",
@@ -184,7 +186,7 @@ if TYPE_CHECKING:
     from postroom.core.publish.uncommitted import uncommitted
     from postroom.core.queues.assign import Assignment, AssignQueue, accepts_ticks, assign_queue, register
     from postroom.core.queues.dead_letter import on_buried
-    from postroom.core.queues.declaring import declares, refuse_declaration
+    from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
     from postroom.core.queues.discovery import job_modules
     from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
     from postroom.core.queues.project import is_own_package
@@ -252,7 +254,7 @@ else:
             ".core.publish.uncommitted": ("uncommitted",),
             ".core.queues.assign": ("AssignQueue", "Assignment", "accepts_ticks", "assign_queue", "register"),
             ".core.queues.dead_letter": ("on_buried",),
-            ".core.queues.declaring": ("declares", "refuse_declaration"),
+            ".core.queues.declaring": ("declares", "declaring_function", "refuse_declaration"),
             ".core.queues.discovery": ("job_modules",),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),

@@ -1,10 +1,13 @@
 """Records the source line of a declaration, and reports invalid declarations."""
 
+import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import wraps
-from types import ModuleType, UnionType
+from types import FrameType, FunctionType, ModuleType, UnionType
 from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct
@@ -44,11 +47,51 @@ class SourceLine(Struct, frozen=True, eq=False):
         return later.module is self.module or not same_line
 
 
+_line_of_function: ContextVar[SourceLine | None] = ContextVar("postroom_line_of_function", default=None)
+
+
+@contextmanager
+def declaring_function(function: Any) -> Iterator[None]:
+    """Within the block, ``here`` is the running line of the function's own module, if there is one. A project's
+    decorator would otherwise give all its jobs the same line."""
+    namespace = getattr(inspect.unwrap(function), "__globals__", None)
+    line = None
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals is namespace:
+            line = _line_of(frame)
+            if not _has_argument(frame, function):  # Otherwise it is a decorator in the same module.
+                break
+        frame = frame.f_back
+    token = _line_of_function.set(line)
+    try:
+        yield
+    finally:
+        _line_of_function.reset(token)
+
+
+def _has_argument(frame: FrameType, function: Any) -> bool:
+    """Returns whether the frame was called with this function, or with another wrapper of the same one."""
+    code = frame.f_code
+    arguments = [frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount]]
+    defined = inspect.unwrap(function)
+    return any(type(argument) is FunctionType and inspect.unwrap(argument) is defined for argument in arguments)
+
+
 def here() -> SourceLine:
     """Returns the application's line that is making the current declaration."""
+    return _line_of_function.get() or calling_line()
+
+
+def calling_line() -> SourceLine:
+    """Returns the application's line that has called Postroom, which may be inside a project's own decorator."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_DECLARE):
         frame = frame.f_back
+    return _line_of(frame)
+
+
+def _line_of(frame: FrameType) -> SourceLine:
     module = sys.modules.get(frame.f_globals.get("__name__", ""))
     imported = module is not None and module.__dict__ is frame.f_globals
     return SourceLine(frame.f_code.co_filename, frame.f_lineno, module if imported else None)

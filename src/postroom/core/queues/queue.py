@@ -32,7 +32,7 @@ from postroom.base.wire.secret import SET_A_KEY
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload
 
-from .declaring import SourceLine, declares, expect, here, refuse_declaration
+from .declaring import SourceLine, calling_line, declares, expect, here, refuse_declaration
 from .payload_key import KeyOption, PayloadKey, check_field
 
 P = TypeVar("P")
@@ -352,7 +352,7 @@ class Queue(Route[P]):
         """Raises DeclarationError if the job that is being declared gives only this queue's name, and the ``Queue``
         is declared in another file. A process that imports only the job would publish without the queue's options."""
         job = here()
-        if not self.is_implied and self.place.file != job.file:
+        if not self.is_implied and self.place.file not in (job.file, calling_line().file):
             raise _only_named(self.name, self.place, job)
 
     if not TYPE_CHECKING:  # RQ's methods. ``__getattr__`` would slow down the attributes that every publish reads.

@@ -13,6 +13,8 @@ Steps of flows, schedules, edited dead letters and ``postroom publish`` get thei
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
+from functools import update_wrapper
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
@@ -20,7 +22,7 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
-from postroom.extend import DEFINITION, PublishOptions, Route, message_of, messages_of, queues_by_code
+from postroom.extend import DEFINITION, PublishOptions, Route, current, message_of, messages_of, queues_by_code
 
 from .arguments import Arguments, SingleArgument, are_plain, fields_in
 from .call_details import details_header, details_in
@@ -144,6 +146,19 @@ class JobDefinition(Struct, frozen=True, eq=False):
 
     def _is_tick(self, fields: Mapping[str, Any]) -> bool:
         return self.is_periodic and list(fields) == _TICK_FIELDS
+
+
+def function_to_declare(function: Any) -> Any:
+    """Returns the function, or a copy if it is a job or a flow already. Each declaration needs an object of its own,
+    because its methods, such as ``enqueue``, are attributes of the function."""
+    earlier = getattr(function, DEFINITION, None)
+    if not isinstance(earlier, JobDefinition) or earlier.function is not function:
+        return function
+    if current().registry.queues.get(earlier.route.name) is not earlier.route.queue:
+        return function  # The earlier declaration has been discarded, as between tests.
+    copy = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, function.__closure__)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    return update_wrapper(copy, function)
 
 
 def definition_of(function: object) -> JobDefinition | None:

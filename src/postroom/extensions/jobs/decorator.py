@@ -15,9 +15,18 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
-from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, refuse_declaration, register, running
+from postroom.extend import (
+    Assignment,
+    AssignQueue,
+    Queue,
+    QueueOptions,
+    declaring_function,
+    refuse_declaration,
+    register,
+    running,
+)
 from postroom.extensions.calls.arguments import Arguments, payload_type
-from postroom.extensions.calls.definition import JobDefinition
+from postroom.extensions.calls.definition import JobDefinition, function_to_declare
 from postroom.extensions.calls.function import DeclaredFunction
 from postroom.extensions.calls.keywords_codec import codec_of_job
 
@@ -180,10 +189,12 @@ def job(name: Any = None, **options: Any) -> Any:
 
 
 def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
-    try:
-        add_methods(_define(name, options, function))
-    except DeclarationError as error:
-        refuse_declaration(error)
+    function = function_to_declare(function)
+    with declaring_function(function):
+        try:
+            add_methods(_define(name, options, function))
+        except DeclarationError as error:
+            refuse_declaration(error)
     return function
 
 
