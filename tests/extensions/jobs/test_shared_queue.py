@@ -255,6 +255,37 @@ def test_each_job_has_its_own_time_limit_and_name(stage):
         stage.until(lambda name=name, state=state: state in command(stage, "search", "--name", name))
 
 
+def send_without_importing(stage, code):
+    assert stage.fork("-c", f"from postroom import *; {code}").wait(PATIENCE) == 0, stage.log()
+
+
+@pytest.mark.medium
+def test_a_call_by_the_jobs_name_reaches_its_queue_once(anywhere):
+    send_without_importing(
+        anywhere,
+        "queue_json_publish_many(Queue('known'), [{'n': n} for n in range(1, 50)]);"
+        "queue_json_publish(Queue('github'), {'n': 0}, name='known')",
+    )
+    for _ in range(2):
+        anywhere.consumer("--all", app=APP)
+    anywhere.until(lambda: len(set(anywhere.ns())) == 50)
+    assert sorted(anywhere.ns()) == list(range(50))
+
+
+def test_a_call_by_name_runs_before_the_queues_count_as_empty(stage):
+    send_without_importing(stage, "queue_json_publish(Queue('known'), {'n': 1})")
+    assert stage.fork("-m", "postroom", "worker", "--until-empty", "--app", APP).wait(PATIENCE) == 0
+    assert stage.ns() == [1]
+
+
+@pytest.mark.medium
+def test_a_call_of_a_job_with_its_own_queue_in_other_code_is_only_reported(stage):
+    send_without_importing(stage, "job('known')(lambda n: None).enqueue(1)")
+    stage.consumer("--all", app=APP)
+    stage.until(lambda: "calls wait in the queue 'known', which has no worker; the job 'known' is on" in stage.log())
+    assert stage.ns() == []
+
+
 def command(stage, *arguments):
     before = len(stage.log())
     assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(PATIENCE) in (0, 1)

@@ -250,6 +250,7 @@ class Handlers:
     def _drain_outboxes(self, queues: list[str]) -> None:
         from postroom.core.relay.until_empty import drain_outboxes  # most executors do not need it
 
+        self._housekeeping.wait_for_stray_calls()
         self._send(OutboxesDrained(drain_outboxes(queues)))
 
     def _report(self) -> None:

@@ -21,6 +21,7 @@ from postroom.errors import PostroomError
 
 if TYPE_CHECKING:
     from postroom.core.relay.drain import Attempts
+    from postroom.core.relay.stray_calls import StrayCalls
 
 log = logging.getLogger("postroom")
 
@@ -30,6 +31,8 @@ MAX_REST: Final = 5.0
 
 PAUSE_TIMEOUT: Final = 2.0
 """Seconds that an exit or a fork waits for the current batches."""
+
+STRAY_CALLS: Final = "calls by name"
 
 
 class _Paused(BaseException):
@@ -47,16 +50,26 @@ class Housekeeping:
         self._relay = ""
         self._failing: set[str] = set()
         self._attempts: Attempts | None = None
+        self._stray_calls: StrayCalls | None = None
         # No thread may be using SQLite when a job forks: see ``BackgroundRelay.pause``.
         # A job's time limit may raise inside these hooks. So they share no lock, and the pause ends in one step.
         process_hooks.stopping_before_fork.append(self._pause_for_fork)
         register_at_fork(after_in_parent=self._forking_threads.clear, after_in_child=self._threads.clear)
 
     def forward(self, relay: str) -> None:
-        """Forwards the leftovers of each outbox, as the relay ``relay``. A database that hangs delays no other."""
+        """Forwards the leftovers of each outbox, as the relay ``relay``. A database that hangs delays no other.
+        Also forwards the calls that wait under the name of a job on a shared queue."""
+        self._start_stray_calls()
         if current().database is not None or settings().outbox is not None:
             self._relay = relay
             self._start("outboxes", self._forward)
+
+    def wait_for_stray_calls(self) -> None:
+        """Forwards the calls that wait under a job's name. It blocks for up to ``publish_timeout``."""
+        self._start_stray_calls()
+        thread = self._threads.get(STRAY_CALLS)
+        if thread is not None and thread.is_alive():
+            thread.join(settings().publish_timeout)
 
     def clean_up(self, done: Callable[[], None]) -> None:
         """Deletes what has expired, and then calls ``done`` on another thread, unless a pause comes first."""
@@ -119,6 +132,16 @@ class Housekeeping:
         for source in sources():
             chore = partial(forward_leftovers, source, self._relay, self._attempts)
             self._start(f"outbox {source.name}", partial(self._run_without_rests, chore))
+
+    def _start_stray_calls(self) -> None:
+        if any(queue.is_shared for queue in list(current().registry.queues.values())):
+            self._start(STRAY_CALLS, self._forward_stray_calls)
+
+    def _forward_stray_calls(self) -> None:
+        from postroom.core.relay.stray_calls import StrayCalls  # most executors do not need it
+
+        self._stray_calls = self._stray_calls or StrayCalls()
+        self._run_without_rests(self._stray_calls.forward)
 
     def _leave(self) -> None:
         from postroom.core.relay.leftovers import leave

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from postroom.base.wire.message import Headers
 from postroom.core.runtime.runtime import current
-from postroom.errors import UnknownQueue, did_you_mean
+from postroom.errors import UnknownQueue, did_you_mean, job_is_on
 
 from .assign import Assignment, Calls
 from .queue import Queue, QueueLike, Route
@@ -32,10 +32,8 @@ def find_route(name: QueueLike) -> Route[Any]:
     registry = current().registry
     if name not in registry.queues:
         registry.import_handlers()
-    known: Route[Any] | None = registry.queues.get(name) or _of_shared_job(name)
-    if known is None:
-        raise UnknownQueue(f"no queue {name!r} is declared{did_you_mean(name, list(registry.queues))}")
-    return known
+    known: Route[Any] | None = registry.queues.get(name)
+    return known or _of_shared_job(name)
 
 
 def find_route_of_event(queue: str, headers: Headers) -> Route[Any]:
@@ -44,10 +42,13 @@ def find_route_of_event(queue: str, headers: Headers) -> Route[Any]:
     return find_route(queue) if assignment is None else assignment.for_event(headers).route
 
 
-def _of_shared_job(name: str) -> Route[Any] | None:
+def _of_shared_job(name: str) -> Route[Any]:
     assigned = current().registry.assignments.values()
-    found = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
-    return found[0] if len(found) == 1 else None
+    found: list[Route[Any]] = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
+    if len(found) == 1:
+        return found[0]
+    hint = job_is_on(name, [route.name for route in found]) or did_you_mean(name, list(current().registry.queues))
+    raise UnknownQueue(f"no queue {name!r} is declared{hint}")
 
 
 def find_calls(route: Route[Any]) -> Calls | None:
