@@ -118,8 +118,15 @@ class MemoryBroker(Broker):
             self.queue(queue)
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
-        self.put(queue, messages, delay)
+        self.put(queue, map(self._on_own_clock, messages), delay)
         self.published(queue, messages)
+
+    def _on_own_clock(self, message: Message) -> Message:
+        """Converts a new event's deadline from the publisher's clock to the broker's, which runs ahead in tests."""
+        deadline = h.moment(message.headers, h.DEADLINE)
+        if deadline is None:
+            return message
+        return copied(message, message.headers | {h.DEADLINE: deadline + self.ahead})
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         message.headers[h.REPLY_TO] = self.url
@@ -138,9 +145,6 @@ class MemoryBroker(Broker):
                 return
             queue, now = self.queue(name), self.clock()
             for message in map(copied, messages):
-                deadline = h.moment(message.headers, h.DEADLINE)
-                if deadline is not None:  # by the publisher's clock
-                    message.headers[h.DEADLINE] = deadline + self.ahead
                 place = not h.urgent(message.headers), next(self._numbers)
                 if delay > 0:
                     insort(queue.delayed, QueuedEvent(place, message, now + delay), key=attrgetter("since"))
