@@ -6,7 +6,7 @@ from tests.tiers import TIERS, Tier
 
 from . import load
 
-POINTS = 22
+POINTS = 23
 """The number of promises in the contract."""
 
 

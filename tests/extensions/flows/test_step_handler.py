@@ -43,17 +43,21 @@ EXPECTED = {
     "rate": (4, lambda stage: min(gaps(stage)) > 0.9, None),
 }
 TESTED_BELOW = {"queue", "once", "using", "unique_by", "max_bytes", "version", "upgrade", "keep_results", "every"}
+TESTED_WITH_JOBS = {"expires"}
 OF_KEYS = {"fair_by", "priorities", "keep", "debounce", "debounce_max"}
 """These only change the order of the queue's events, or go with ``unique_by``. See ``test_job_keys``."""
 OF_THE_QUEUE = {
     *("processes", "max_concurrency", "dedicated", "thread_safe", "prefetch", "recycle_events", "recycle_memory"),
-    *("burst", "steady", "missed", "search_by", "keep_details"),
+    *("burst", "steady", "missed", "search_by", "keep_details", "group", "priority"),
 }
 """These describe the job's executors, checks and history, so they hold for whatever runs in its queue."""
 
 
 def test_no_option_is_left_out():
-    assert EXPECTED.keys() - {"killed"} | TESTED_BELOW | OF_THE_QUEUE | OF_KEYS == JobOptions.__optional_keys__
+    assert (
+        EXPECTED.keys() - {"killed"} | TESTED_BELOW | OF_THE_QUEUE | OF_KEYS | TESTED_WITH_JOBS
+        == JobOptions.__optional_keys__
+    )
 
 
 def cases():
