@@ -70,7 +70,8 @@ class UsageMeter:
         self.used_memory = 0.0
         self._executor = executor
         self._children = process_usage.ChildrenMeter(executor.pid)
-        self._measured_at = time.monotonic()
+        self._ready_at = time.monotonic()
+        self._measured_at = self._ready_at
         self._times: dict[tuple[int, str], ThreadTimes | None] = {}  # by thread and queue
         self._load = 0.0  # the share of a core that the threads have wanted recently
         self._peak = process_usage.peak_resident(executor.pid) or 0
@@ -157,7 +158,9 @@ class UsageMeter:
         a thread that is never quiet counts as having computed whenever it could."""
         load = sum((sample.times.ran + sample.times.waited) * sample.weight for sample in samples) / interval
         self._load = max(load, (self._load + load) / 2)  # the system records a wait only when it is over
-        is_saturated = self._load >= SATURATED
+        # An executor's first events share the GIL with the imports of its housekeeping, which is not sampled.
+        is_starting = not self._executor.workload.done and self._measured_at - self._ready_at < OBSERVATION
+        is_saturated = self._load >= SATURATED or is_starting
         for sample in samples:
             ran, waited, turns = sample.times
             seconds = max(ran, interval * sample.events - waited)
