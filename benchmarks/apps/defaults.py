@@ -11,7 +11,8 @@ from collections import Counter
 from testbed.apps.record import record
 
 SYSTEM, URL = os.environ["SYSTEM"], os.environ["POSTROOM_BROKER"]
-TURNS = 2_000_000
+CPU_SECONDS = 0.2
+"""A fixed amount of work would measure the host instead: its CPU time varies by half on a shared machine."""
 
 
 def waits() -> None:
@@ -34,7 +35,9 @@ async def awaits() -> None:
 
 def computes() -> None:
     began = time.monotonic()
-    sum(number * number for number in range(TURNS))
+    done_at = time.thread_time() + CPU_SECONDS
+    while time.thread_time() < done_at:
+        sum(number * number for number in range(2000))
     record(f"{began} {time.monotonic()}")
 
 

@@ -79,7 +79,7 @@ ROWS = {
     "brief": Load(calls=["brief"], goal=2.0, fastest=CEILING / 0.05, longest=0.05, tuned=TUNED_FOR_WAITING),
     "awaits": Load(calls=["awaits"], goal=2.0, fastest=CEILING),
     "computes": Load(
-        calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=5
+        calls=["computes"], goal=0.95, fastest=CORES * 40, longest=0.3, tuned=TUNED_FOR_COMPUTING, rounds=3
     ),
     "mixed": Load(calls=["waits"] * 4 + ["computes"], goal=1.0, times=100, sizes=[(2, 8), (2, 32)]),
     "idle": None,
@@ -109,7 +109,7 @@ def _compare(result: Result, node: RabbitNode, name: str, load: Load) -> None:
         for count, threads in load.sizes
     }
     in_turns = {"postroom": WORKER}
-    if load.rounds > 1:  # The machine's speed changes by more than the two differ, so only neighbouring runs compare.
+    if load.rounds > 1:
         in_turns["celery"] = peers.pop("celery")
 
     each: dict[str, list[Figures]] = {}
