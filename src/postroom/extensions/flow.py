@@ -20,13 +20,14 @@ from postroom.extend import (
     accepts_ticks,
     current_attempt,
     declares,
+    declaring_function,
     find_queue,
     refuse_declaration,
     register,
 )
 
 from .calls.arguments import FlowArguments, NamedArguments, SingleArgument, payload_type
-from .calls.definition import JobDefinition
+from .calls.definition import JobDefinition, function_to_declare
 from .calls.function import DeclaredFunction
 from .flows import signals, step_handler
 from .flows.calling import call_in_thread
@@ -154,14 +155,18 @@ class DeclareFlow(AssignQueue, frozen=True):
     unique_by: UnsetType = UNSET
 
     def __call__(self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
-        try:
-            _check(self, target)
-            name = self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
-            arguments, payload = _parameters(name, target, is_periodic=self.every is not None)
-            queue = self._queue(name, arguments, payload)
-            structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
-        except DeclarationError as error:
-            refuse_declaration(error)
+        target = function_to_declare(target)
+        with declaring_function(target):
+            try:
+                _check(self, target)
+                name = (
+                    self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
+                )
+                arguments, payload = _parameters(name, target, is_periodic=self.every is not None)
+                queue = self._queue(name, arguments, payload)
+                structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
+            except DeclarationError as error:
+                refuse_declaration(error)
         return cast(FlowFunction[RunType, P, R], target)
 
     def _queue(self, name: str, arguments: FlowArguments, payload: Any) -> Queue[Any] | str:

@@ -32,6 +32,7 @@ OTHER_OPTIONS = [
     {},
     {"is_async": True},
     {"queue": "shared"},
+    {"expires": 600},
     {"every": "1h", "missed": "none", "concurrency": 3},
     {"rate": "100/s"},
     {"limit": 10},
