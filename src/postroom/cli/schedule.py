@@ -56,4 +56,4 @@ def run(args: Any) -> None:
     heads = ["queue", "schedule", "latest", "next", "name", ""]
     if not any(each.name for each in schedules):
         heads, rows = heads[:4], [row[:4] for row in rows]
-    show(table(heads, rows) or "no queue has a schedule: give assign_queue the argument every=")
+    show(table(heads, rows) or "no queue has a schedule: give @job or @assign_queue the argument every=")
