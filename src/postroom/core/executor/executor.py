@@ -24,6 +24,7 @@ from postroom.base.system.threads import patched_by_gevent
 from postroom.core.publish.messages import tick_headers
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
+from postroom.core.queues.grace import declared_timeouts
 from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.runtime.ending import Interest
 from postroom.core.runtime.extension import Extension
@@ -334,6 +335,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         },
         is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),
         role=assignment.role,
+        declared_timeouts=declared_timeouts(assignment),
     )
 
 

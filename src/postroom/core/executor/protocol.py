@@ -99,6 +99,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     is_job: bool = False
     tick_headers: Headers = msgspec.field(default_factory=dict)
     role: QueueRole | None = None  # None from an executor of release 0.5 or earlier
+    declared_timeouts: dict[str, float] = msgspec.field(default_factory=dict)  # by the names of its jobs
 
     @property
     def ordered(self) -> bool:

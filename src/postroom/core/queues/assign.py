@@ -8,7 +8,7 @@ from enum import StrEnum
 from functools import wraps
 from typing import Any, ClassVar, Protocol, TypeVar, cast, get_args, get_origin
 
-from msgspec import Struct, structs
+from msgspec import UNSET, Struct, UnsetType, structs
 
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
@@ -126,6 +126,7 @@ class Assignment(Struct, frozen=True):
     jobs: "Mapping[str, Assignment]" = {}
     calls: Calls | None = None
     role: QueueRole = QueueRole.JOB
+    is_timeout_declared: bool = False
 
     @property
     def queue(self) -> Queue[Any]:
@@ -161,7 +162,7 @@ class Assignment(Struct, frozen=True):
 class _OtherOptions(Options, frozen=True, kw_only=True):
     """Adds the options that are not sent to the consumer in this form."""
 
-    timeout: Duration | None = DEFAULT_TIMEOUT  # type: ignore[assignment]
+    timeout: Duration | UnsetType | None = UNSET  # type: ignore[assignment]
     batch_seconds: Duration = 1.0  # type: ignore[assignment]
     keep_results: Duration | None = None  # type: ignore[assignment]
     burst: tuple[Duration, Duration] = Options().burst  # type: ignore[assignment]
@@ -184,7 +185,8 @@ class AssignQueue(_OtherOptions, frozen=True):
     Args:
         queue: A ``Queue`` or a name. If no queue has that name yet, this declares one, and reads the payload type
             from the handler's annotation.
-        timeout: The seconds that one attempt may take, or None for no limit. Then ``TimeLimitReached`` is raised in
+        timeout: The seconds that one attempt may take, 300 by default, or None for no limit.
+            Then ``TimeLimitReached`` is raised in
             the handler. If it does not end, its process is killed, by default 8 seconds later.
         concurrency: How many events one executor runs at once, on threads or, for async handlers, as tasks. It is 1
             by default, and at most 1,000. A batch handler cannot raise it.
@@ -251,6 +253,8 @@ class AssignQueue(_OtherOptions, frozen=True):
     def in_seconds(self) -> Options:
         """Returns the options for the consumer, with seconds in the place of each ``timedelta``."""
         values: dict[str, Any] = {name: in_seconds(getattr(self, name)) for name in Options.__struct_fields__}
+        if self.timeout is UNSET:
+            values["timeout"] = DEFAULT_TIMEOUT
         for name in ("burst", "steady"):
             if isinstance(values[name], tuple | list):
                 values[name] = tuple(map(in_seconds, values[name]))
@@ -313,7 +317,18 @@ class AssignQueue(_OtherOptions, frozen=True):
             extensions += ("once",)
         if options.keep_results is not None:
             extensions += ("results",)
-        return Assignment(route, target, kind, options, rules, here(), schedule, extensions, companions)
+        return Assignment(
+            route,
+            target,
+            kind,
+            options,
+            rules,
+            here(),
+            schedule,
+            extensions,
+            companions,
+            is_timeout_declared=self.timeout is not UNSET,
+        )
 
 
 class AssignHandler(AssignQueue, frozen=True):
