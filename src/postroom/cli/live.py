@@ -9,10 +9,10 @@ import errno
 import logging
 import os
 import resource
-import signal
 from contextlib import suppress
 from typing import Any
 
+from postroom.base.system.child_processes import stop_signals
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import PostroomError, SettingsError
 
@@ -80,7 +80,7 @@ async def _serve(server: Any, host: str, port: int) -> None:
     serving = asyncio.ensure_future(
         server.run(host, port, lambda: log.info("serving live events on %s/live/", url(host, port)))
     )
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in stop_signals():
         asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
     with suppress(asyncio.CancelledError):
         await serving

@@ -1,13 +1,13 @@
 """Prints the metrics of the queues, of the workers on all hosts and of the outbox, in Prometheus's text format."""
 
 import asyncio
-import signal
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 from postroom.base.formatting import first_line
+from postroom.base.system.child_processes import stop_signals
 from postroom.base.text.printable import show
 from postroom.errors import PostroomError
 
@@ -77,7 +77,7 @@ async def _serve(
         except PostroomError as error:
             return 503, f"{error}\n"
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in stop_signals():
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     server = await serve(listen, {"/metrics": partial(page, scrape), "/backlog": partial(page, backlog)}, kind)
     show(f"serving metrics on {url(*listen)}/metrics", flush=True)

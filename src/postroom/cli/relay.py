@@ -9,6 +9,7 @@ import select
 import signal
 from typing import Any
 
+from postroom.base.system.child_processes import stop_signals
 from postroom.errors import SettingsError
 
 from .app_and_broker import application_for
@@ -55,7 +56,7 @@ def run(args: Any) -> None:
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     signal.set_wakeup_fd(writer)
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in stop_signals():
         signal.signal(number, lambda *_: None)
     log.info("relaying the outbox of %s", ", ".join(each.name for each in outboxes))
     relay(outboxes, lambda seconds: bool(select.select([reader], [], [], seconds)[0]))

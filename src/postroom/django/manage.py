@@ -20,7 +20,8 @@ from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 
 VARIABLE = "POSTROOM_MANAGE"
-"""Names the program and its arguments to the processes that a consumer or supervisor starts."""
+"""Names the program and its arguments to the processes that a consumer or supervisor starts. Its paths are not
+escaped, so that a consumer can move them to a new release."""
 
 REPORTING = ("check", "makemigrations", "migrate", "runserver", "postroom", "process_queue", "purge_queue")
 """The commands that report wrong declarations themselves: they run the system checks, or are ours."""
@@ -57,9 +58,9 @@ def remember() -> None:
         return
     typed, command = _typed(), words()[1:2]
     if command in (["process_queue"], ["postroom"]) or not settings.SETTINGS_MODULE:
-        os.environ[VARIABLE] = json.dumps(typed)
+        os.environ[VARIABLE] = json.dumps(typed, ensure_ascii=False)
     elif program := started_by():  # by a command of the project's own, which has called ours
-        os.environ[VARIABLE] = json.dumps([*program, "postroom", "process_queue", "--all"])
+        os.environ[VARIABLE] = json.dumps([*program, "postroom", "process_queue", "--all"], ensure_ascii=False)
 
 
 def started_by() -> list[str]:

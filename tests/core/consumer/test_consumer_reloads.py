@@ -40,3 +40,23 @@ def test_a_shutdown_waits_for_a_job_of_the_old_code(simulated):
     assert consumer.wait(PATIENCE) == 0
     assert simulated.ns("begin") == simulated.ns("end") == ["old"]
     assert simulated.empty("threads")
+
+
+def test_a_reload_during_a_shutdown_starts_no_job(simulated):
+    simulated.publish("threads", {"do": "gate", "n": "old"})
+    consumer = simulated.consumer("--queue", "threads")
+    simulated.until(lambda: simulated.ns("begin"))
+    consumer.terminate()
+    simulated.until(lambda: "stopping: 1 running" in simulated.log())
+    consumer.send_signal(signal.SIGHUP)
+    simulated.publish("threads", {"n": "new"})
+    assert consumer.wait(PATIENCE) == 0
+    assert simulated.ns("begin") == ["old"]
+
+
+def test_only_declared_timeouts_beyond_the_grace_period_are_logged(simulated):
+    simulated.consumer("--queue", "quick", "--queue", "threads", "--grace", "0.1")
+    simulated.until(lambda: "consuming" in simulated.log())
+    (line,) = [line for line in simulated.log().splitlines() if "may outlast the grace period of 0.1 s" in line]
+    assert "quick (" in line
+    assert "threads" not in line

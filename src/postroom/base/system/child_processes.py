@@ -46,6 +46,15 @@ def hear_signals() -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
+def stop_signals() -> list[signal.Signals]:
+    """Returns the signals that stop a server gracefully. A deploy sends SIGHUP to all programs, and their supervisor
+    starts those again that cannot reload. Under ``nohup``, that signal stays ignored."""
+    numbers = [signal.SIGTERM, signal.SIGINT]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        numbers.append(signal.SIGHUP)
+    return numbers
+
+
 def restore_python_path() -> None:
     """Restores the user's PYTHONPATH for child processes. The ``sys.path`` of this process is unchanged."""
     before = os.environ.pop(PYTHONPATH_BEFORE, None)

@@ -25,6 +25,7 @@ from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, LogFailure, QueueDeclaration, Start
+from postroom.core.queues.grace import name_longer_jobs
 from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 
@@ -56,6 +57,10 @@ log = logging.getLogger("postroom")
 SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
 CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted handlers can clean up
 MAX_LOGGED_QUEUES: Final = 50
+BEYOND_GRACE: Final = (
+    "%s may outlast the grace period of %g s, and would then start over after a restart: raise --grace, or deploy"
+    " with SIGHUP"
+)
 UPDATED: Final = (
     "Postroom itself has been updated, so no executor can start here any more: this worker ends with status 1, for"
     " its supervisor to start the new version"
@@ -102,10 +107,11 @@ async def consume(options: Options, watch: Watch) -> int:
     systemd = Systemd()
     foreground = sys.stdin.isatty()
     hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
+    reload_asked = asyncio.Event()
     if hangs_up:
-        # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which we can
-        # ignore until the code is loaded.
-        loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
+        # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which has to
+        # wait until the consumer has started.
+        loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else reload_asked.set)
     named = options.queues.named
     start = Start(
         options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named, options.pool
@@ -125,7 +131,7 @@ async def consume(options: Options, watch: Watch) -> int:
         if not await stop.unless_before(importing):
             importing.cancel()
             return int(stop.failed)
-        consumer = Consumer(options, executors, stop, *importing.result())
+        consumer = Consumer(options, executors, stop, reload_asked, *importing.result())
         return await consumer.run(systemd, health, hangs_up and not foreground, watch)
     finally:
         executors.close()
@@ -155,10 +161,17 @@ class Consumer:
     """A running consumer. It is created once the first executor has reported the application's declarations."""
 
     def __init__(
-        self, options: Options, executors: Executors, stop: "Stop", first: ExecutorProcess, declared: Declared
+        self,
+        options: Options,
+        executors: Executors,
+        stop: "Stop",
+        reload_asked: asyncio.Event,
+        first: ExecutorProcess,
+        declared: Declared,
     ) -> None:
         current_url = BrokerURL(Start(options.app, options.flags, sys.path, False), declared.broker)
-        self._broker = new_broker(declared.broker, declared.secrets, current_url=current_url)
+        secrets = executors.release.lasting_path(declared.secrets)
+        self._broker = new_broker(declared.broker, secrets, current_url=current_url)
         if not self._broker.other_processes:
             raise SettingsError(
                 f"{self._broker.url} lives in one process, so nothing enqueued elsewhere would arrive here: "
@@ -167,7 +180,9 @@ class Consumer:
         self._options = options
         self._executors = executors
         self._stop = stop
+        self._reload_asked = reload_asked
         self._first = first
+        self._jobs_beyond_grace = ""
         self._declared = declared
         self._served = chosen(declared, options.queues)
         require_support(self._served, self._broker)
@@ -223,6 +238,8 @@ class Consumer:
                 queue.recovery.note_outage()
         if reloads:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
+        if self._reload_asked.is_set():  # The first executor may have imported the old code.
+            self._pools.reload()
         if self._declared.broker_warning:
             log.error("%s", self._declared.broker_warning)
         log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._deliveries.queues), MAX_LOGGED_QUEUES))
@@ -291,10 +308,20 @@ class Consumer:
         """Updates the schedules, the history and the burial hooks when new executors have taken over these queues.
         Warns about time limits that exceed the broker's."""
         compare_with_broker(queues, self._options.kill_after, self._deliveries.session.in_hand_limit)
+        self._compare_with_grace(queues)
         self._schedules.serve(queues)
         self._keep_history(queues)
         self._hooks.reload(self._declared)
         self._status.release = self._declared.release
+
+    def _compare_with_grace(self, queues: list[QueueDeclaration]) -> None:
+        """Logs the jobs that a shutdown may interrupt, unless they are the same as before a reload."""
+        grace = self._options.usual_grace
+        timeouts = {job: seconds for queue in queues for job, seconds in queue.declared_timeouts.items()}
+        jobs = name_longer_jobs(timeouts, grace)
+        if jobs and jobs != self._jobs_beyond_grace:
+            log.info(BEYOND_GRACE, jobs, grace)
+        self._jobs_beyond_grace = jobs
 
     def _keep_history(self, queues: list[QueueDeclaration]) -> None:
         self._log.keep_history(self._broker, self._declared, queues)

@@ -23,6 +23,7 @@ from msgspec import structs
 
 from postroom.base.policy.blame import ExitCause
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
+from postroom.base.system.release_link import ReleaseLink
 from postroom.base.url import without_login
 from postroom.brokers.questions import Cancelling
 from postroom.core.executor.protocol import (
@@ -48,12 +49,6 @@ MAX_UNLOGGED: Final = 1000  # failures that wait for an executor to pass them to
 
 class Updated(DeclarationError):
     """No executor can start, because Postroom itself was updated while this consumer ran."""
-
-
-def _broker_of(declared: Declared) -> tuple[str, str | None]:
-    """Returns the broker settings that a reload must not change. A PostgreSQL login may change: it is refetched."""
-    url = declared.broker
-    return without_login(url) if url.startswith("postgres") else url, declared.secrets
 
 
 class Template:
@@ -84,6 +79,7 @@ class Executors:
         on_update: Callable[[], None],
     ) -> None:
         self._start = start
+        self.release = ReleaseLink()
         self.grace = grace
         self.kill_after = kill_after
         self.memory_limit = start.pool.memory
@@ -96,7 +92,7 @@ class Executors:
         self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
         self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
-        self._first_declared: Declared | None = None
+        self._first_broker: tuple[str, str | None] | None = None
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
     @property
@@ -116,7 +112,11 @@ class Executors:
         executor = self._add(serves, is_quarantine)
         parent = None if template is None else template.process
         if parent is None or not self._fork(executor, parent, is_template=False):
-            executor.spawn(self._start if queues is None else structs.replace(self._start, queues=queues))
+            try:
+                executor.spawn(self._start if queues is None else structs.replace(self._start, queues=queues))
+            except OSError:  # A new release may lack its Python. A shutdown must not wait for this executor.
+                executor.ended(1)
+                raise
         return executor
 
     def make_main(self, executor: ExecutorProcess, declared: Declared, template: Template) -> bool:
@@ -186,19 +186,26 @@ class Executors:
             if not isinstance(answer, Declared):
                 executor.kill()
         if isinstance(answer, Declared):
-            self._first_declared = self._first_declared or answer
+            self._first_broker = self._first_broker or self._broker_of(answer)
             return executor, answer
         if not isinstance(answer, StartFailed):
             raise ChildProcessError(f"{ExitCause.from_status(answer).describe('the executor')} while it started")
         if answer.outdated:
-            if self._first_declared is not None:
+            if self._first_broker is not None:
                 self.on_update()
             raise Updated(answer.reason)
         raise DeclarationError(answer.reason)
 
     def has_other_broker(self, declared: Declared) -> bool:
         """Returns whether an executor has declared another broker than the one from which this consumer reads."""
-        return _broker_of(declared) != _broker_of(self._first_declared or declared)
+        return self._first_broker not in (None, self._broker_of(declared))
+
+    def _broker_of(self, declared: Declared) -> tuple[str, str | None]:
+        """Returns the broker settings that a reload must not change."""
+        location = declared.broker
+        if location.startswith("postgres"):  # Its login may change, because that is fetched again.
+            location = without_login(location)
+        return location, self.release.lasting_path(declared.secrets)
 
     @property
     def all(self) -> list[ExecutorProcess]:

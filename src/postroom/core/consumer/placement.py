@@ -191,7 +191,9 @@ class Placement:
 
     def reload(self) -> None:
         """Reloads the code, restarting any reload in progress. If the new code cannot start, logs the error and keeps
-        the old code running."""
+        the old code running. Does nothing during a shutdown."""
+        if self._executors.is_shutting_down:
+            return
         if self._reloading is not None:
             self._reloading.cancel()
         self._reloading = asyncio.get_running_loop().create_task(self._reload())
@@ -201,6 +203,7 @@ class Placement:
         fresh: list[ExecutorPool] = []
         template = Template()
         try:
+            self._executors.release.follow()
             first, declared = await self._executors.first()
             try:
                 fresh = self._form(self._choose(declared), first, declared, template)
@@ -208,16 +211,18 @@ class Placement:
                 first.kill()
                 raise
             await self._started(fresh)
-        except (PostroomError, ChildProcessError, asyncio.CancelledError) as error:
+        except (PostroomError, OSError, asyncio.CancelledError) as error:
             for pool in fresh:
                 for executor in pool.stop():
                     executor.kill()
             self._executors.discard(template)
             if isinstance(error, asyncio.CancelledError):
                 raise
+            self._executors.release.go_back()
             if not isinstance(error, Updated):
                 log.error("the new code cannot start, and the old code goes on until the next reload:\n%s", error)
             return
+        self._executors.release.keep()
         self._take_over(fresh, template)
         names = ", ".join(sorted(name for pool in fresh for name in pool.names))
         log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names)

@@ -16,7 +16,7 @@ except ModuleNotFoundError as error:
 
 
 class Command(BaseCommand):
-    """Runs an LMTP server until it gets SIGTERM or SIGINT."""
+    """Runs an LMTP server until it gets SIGTERM, SIGINT or SIGHUP."""
 
     help = "Receives mails from your mail server, over LMTP."
     requires_system_checks = ()
@@ -39,6 +39,8 @@ class Command(BaseCommand):
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A deploy sends it, and nohup ignores it.
+            loop.add_signal_handler(signal.SIGHUP, stop.set)
         server = await loop.create_server(lambda: Server(loop), "" if host == "*" else host, port)
         name, port = server.sockets[0].getsockname()[:2]
         self.stdout.write(f"receiving mails on {name}:{port}")

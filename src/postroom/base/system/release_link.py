@@ -1,0 +1,80 @@
+"""Follows a symbolic link such as ``/srv/shop/current``, which each deploy points to the folder of a new release.
+
+The kernel resolves the link when a process enters the folder, so the process would stay in its first release."""
+
+import os
+import re
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from .child_processes import PYTHONPATH_BEFORE
+
+PATH_VARIABLES: Final = ("PATH", "PYTHONPATH", PYTHONPATH_BEFORE, "POSTROOM_MANAGE")
+"""The environment variables from which a child process learns where the code is."""
+
+
+def find_link(folder: Path, also_try: Iterable[Path] = ()) -> Path | None:
+    """Returns the link through which this process has reached ``folder``, or None. It is looked for in the variable
+    PWD, in the paths of Python and of the script, and in ``also_try``."""
+    paths = [Path(path) for path in (os.environ.get("PWD", ""), sys.executable, *sys.argv[:1], *also_try)]
+    candidates = [candidate for path in paths if path.is_absolute() for candidate in (path, *path.parents)]
+    # Unlike the methods of Path, these functions accept a forbidden folder and a loop of links.
+    targets = {link: os.path.realpath(link) for link in candidates if os.path.islink(link)}  # noqa: PTH114
+    links = [link for link, target in targets.items() if folder.resolve().is_relative_to(target)]
+    return max(links, key=lambda link: len(targets[link]), default=None)
+
+
+def with_folder_replaced(text: str, old: Path, new: Path) -> str:
+    """Moves the paths within ``old`` to ``new``. ``text`` is a path, or a list of them as in PATH or in JSON."""
+    return re.sub(rf'(?<![^:"]){re.escape(str(old))}(?![^/:"])', lambda _: str(new), text)
+
+
+class ReleaseLink:
+    """Chooses the release in which this process starts its children. Without a link, it changes nothing.
+
+    The children get resolved paths, so that old code never imports a module of a newer release."""
+
+    def __init__(self) -> None:
+        self._link = find_link(Path.cwd())
+        self._entered: set[Path] = set()
+        self._release = Path.cwd() if self._link is None else self._link.resolve()
+        self._kept = self._release
+        self._subfolder = Path.cwd().relative_to(self._release)
+        self._enter(self._release)
+
+    def follow(self) -> None:
+        """Enters the release to which the link points now. Raises OSError if there is none."""
+        if self._link is not None:
+            self._enter(Path(os.path.realpath(self._link)))
+
+    def keep(self) -> None:
+        """Makes the entered release the one to which ``go_back`` returns."""
+        self._kept = self._release
+
+    def go_back(self) -> None:
+        """Returns to the release that was kept last, unless it has been deleted."""
+        with suppress(OSError):
+            self._enter(self._kept)
+
+    def lasting_path(self, path: str | None) -> str | None:
+        """Returns a name for a release's file that stays valid after that release has been deleted."""
+        if self._link is None or path is None:
+            return path
+        for release in self._entered:
+            path = with_folder_replaced(path, release, self._link)
+        return path
+
+    def _enter(self, release: Path) -> None:
+        if self._link is None:
+            return
+        os.chdir(release / self._subfolder)
+        for old in (self._release, self._link):
+            sys.executable = with_folder_replaced(sys.executable, old, release)
+            sys.path[:] = [with_folder_replaced(entry, old, release) for entry in sys.path]
+            for name in os.environ.keys() & PATH_VARIABLES:
+                os.environ[name] = with_folder_replaced(os.environ[name], old, release)
+        self._release = release
+        self._entered.add(release)
