@@ -13,7 +13,7 @@ SOAKS = {
     "safe-defaults": "runs postroom worker against scarce resources (rows: pool, sqlite, memory)",
     "neighbours": "runs 200 kinds of jobs beside a site, which must not suffer"
     " (rows: one, three, one-pgbouncer, three-pgbouncer, clients)",
-    "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
+    "deploy": "deploys under supervisord, validates the Kubernetes manifests, and runs the rules on Prometheus",
     "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
     "alarm": "sets RabbitMQ's memory alarm under load",
     "long-jobs": "runs jobs that hold the GIL for three heartbeats, and that exceed RabbitMQ's consumer_timeout",

@@ -6,6 +6,9 @@ definitions. Then a real Prometheus loads the rules and scrapes a real exporter,
 
 Held if all manifests are valid, every query of the dashboard returns numbers, every rule is evaluated without an
 error and reads only metrics that exist, and the rules for the staged faults become active.
+
+The row ``supervisord`` deploys releases through a symbolic link, with the printed command and beside a long job. Held
+if short jobs keep starting and reach each new release, and the long job runs once, on its old code.
 """
 
 import importlib
@@ -26,10 +29,12 @@ from typing import Any
 import yaml
 
 from postroom.base.wire.message import Message, new_id
+from testbed.linked_releases import Releases
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.supervisord import Supervisord
+from testbed.waiting import PATIENCE, eventually
 
 APP = "--app=soaks.apps.deployed"
 VALIDATOR = "kubernetes-validate==1.37.0"
@@ -37,15 +42,53 @@ VERSIONS = ("1.30", "1.37")
 STAGED = {"PostroomDeadLetters", "PostroomNoConsumers", "PostroomPaused", "PostroomNoRelay", "PostroomNoMetrics"}
 
 
-def run(broker: str = "postgresql", short: bool = False) -> Result:
-    """The short form validates no manifests, because that needs a download."""
+def run(broker: str = "postgresql", short: bool = False, row: str = "") -> Result:
+    """The short form validates no manifests, because that needs a download. ``row`` is "supervisord" or
+    "monitoring", and by default both run."""
     result = Result(f"deploy-{broker}")
-    with scene(broker) as here:
-        _postroom(here, "relay", "--create-tables")
-        if not short:
-            _validate(here, result)
-        _monitor(here, result)
+    if row not in ("", "supervisord", "monitoring"):
+        raise ValueError(f"there is no row {row!r}: give supervisord or monitoring")
+    if row != "monitoring":
+        with scene(broker) as here:
+            _deploy_releases(here, result, short=short)
+    if row != "supervisord":
+        with scene(broker) as here:
+            _postroom(here, "relay", "--create-tables")
+            if not short:
+                _validate(here, result)
+            _monitor(here, result)
     return result
+
+
+def _deploy_releases(here: Scene, result: Result, *, short: bool) -> None:
+    site = Releases(here.folder, here.url, is_django=True, live_port=free_ports(1)[0])
+    printed = site.printed("supervisor")
+    (reload,) = re.findall(r"new code: supervisorctl (.*)", printed)
+    waits = []
+    with Supervisord(printed) as supervisord:
+        site.begin_export(supervisord.log)
+        try:
+            _wait_for_live_server(supervisord, starts=1)
+            for _ in range(1 if short else 3):
+                release = site.add_release()
+                supervisord.control(*reload.split())
+                waits += site.mail_until(release, supervisord.log)
+                _wait_for_live_server(supervisord, starts=release)
+        finally:
+            export = site.finish_export(supervisord.log)
+        unexpected_exits = supervisord.log().count("not expected")
+        if unexpected_exits:
+            progress(supervisord.log())
+    result.at_most("unexpected_exits", unexpected_exits, 0)
+    result.note(short_jobs=len(waits))
+    result.at_most("longest_wait_of_a_short_job", round(max(waits), 2), PATIENCE if short else 5)
+    result.at_least("long_job_ran_once_on_old_code", int(export == ["began 1", "ended 1"]), 1)
+
+
+def _wait_for_live_server(supervisord: Supervisord, starts: int) -> None:
+    """supervisord counts a program as running after three seconds, even if it cannot handle a signal yet."""
+    eventually(lambda: supervisord.log().count("serving live events") == starts, supervisord.log)
+    eventually(lambda: len(supervisord.pids()) == 2, supervisord.log)
 
 
 def _postroom(here: Scene, *words: str) -> str:

@@ -19,7 +19,12 @@ def test_activity_is_counted_in_the_brokers_database():
 
 def test_the_rules_and_queries_find_their_metrics():
     require_program("prometheus", "prometheus")
-    holds("deploy", "postgresql")
+    holds("deploy", "postgresql", row="monitoring")
+
+
+def test_a_deploy_under_supervisord_holds_up_no_job():
+    require_program("supervisord", "supervisor")
+    holds("deploy", "postgresql", row="supervisord")
 
 
 @pytest.mark.usefixtures("pgbouncer_installed")

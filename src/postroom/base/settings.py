@@ -82,6 +82,7 @@ class Settings(Struct):
     history: str | None = None
     history_days: float | None = None
     history_size: int | None = None
+    worker: bool = False
     base_dir: str = ""
     sources: dict[str, str] = {}
 
@@ -117,7 +118,10 @@ SETTINGS = tuple(
 MIN_SECRET_LENGTH = 32
 
 
-WORKER_ADVICE = "process_queue runs one job of a queue at a time by default; add --worker to run jobs side by side"
+WORKER_ADVICE = (
+    "process_queue runs one job of a queue at a time by default; turn on the setting worker, or add --worker to run"
+    " jobs side by side"
+)
 """What ``run`` and ``deploy`` say to an application with jobs, unless an option has chosen how they run."""
 
 
@@ -262,6 +266,15 @@ def _history_size(value: object, source: str) -> int:
     )
 
 
+def _worker(value: object, source: str) -> bool:
+    text = str(value).lower()
+    if text in ("true", "1", "yes", "on"):
+        return True
+    if text in ("false", "0", "no", "off"):
+        return False
+    raise SettingsError(f"worker from {source} is {masked(repr(value)):.80}: give True for postroom worker, or False")
+
+
 def _programs(value: object, source: str) -> dict[str, list[str]]:
     import shlex
 
@@ -285,6 +298,7 @@ def _programs(value: object, source: str) -> dict[str, list[str]]:
 
 
 PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
+    "worker": _worker,
     "programs": _programs,
     "encryption_keys": _encryption_keys,
     "live_secret": _secret,

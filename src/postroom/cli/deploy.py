@@ -11,7 +11,7 @@ from postroom.base.settings import WORKER_ADVICE
 
 from .app_and_broker import application_for
 from .errors import UsageError
-from .input import add_consumer_choice, pool_flags
+from .input import add_consumer_choice, asks_for_worker, ceiling_flags, pool_flags
 
 OUTPUTS = ("supervisor", "systemd", "kubernetes", "cron", "nagios", "prometheus")
 SUPERVISORS = ("supervisor", "systemd", "kubernetes")
@@ -51,28 +51,40 @@ def run(args: Any) -> None:
         raise UsageError(f"--image and --kubernetes-namespace are for kubernetes, not for {args.output}")
     if args.user is not None and in_containers:
         raise UsageError("in Kubernetes, the image says which user runs the processes: leave out --user")
-    if args.group is not None or args.exclude:
-        if args.output not in SUPERVISORS:
-            raise UsageError(f"--group and --exclude are for {', '.join(SUPERVISORS)}, not for {args.output}")
-        if not args.worker:
-            raise UsageError("--group and --exclude select the jobs of postroom worker: add --worker")
+    selects_jobs = args.group is not None or bool(args.exclude)
+    if selects_jobs and args.output not in SUPERVISORS:
+        raise UsageError(f"--group and --exclude are for {', '.join(SUPERVISORS)}, not for {args.output}")
+    ceiling = ceiling_flags(args)
     app = application_for(args)
     from postroom.core.queues import registry
+    from postroom.core.runtime.runtime import settings
     from postroom.operate.deploy.files import deployment_files
+    from postroom.operate.import_application import load_application
 
-    files = deployment_files(
+    module = load_application(app)
+    is_worker = asks_for_worker(args) or settings().worker
+    if selects_jobs and not is_worker:
+        raise UsageError(
+            "--group and --exclude select the jobs of postroom worker: add --worker, or turn on the setting worker"
+        )
+    files, warning = deployment_files(
         args.output,
         app,
+        module,
         user=args.user,
         name=args.name,
         pool=pool_flags(args),
         grace=args.grace,
-        is_worker=args.worker,
+        is_worker=is_worker,
+        ceiling=ceiling,
         group=args.group,
         excluded=args.exclude or (),
         image=args.image,
         namespace=args.kubernetes_namespace,
     )
     print(files, end="")
-    if args.output in SUPERVISORS and not args.worker and not pool_flags(args) and registry.has_jobs():
+    if warning:
+        print(warning, file=sys.stderr)
+    has_chosen = is_worker or pool_flags(args) or settings().sources["worker"] != "default"
+    if args.output in SUPERVISORS and not has_chosen and registry.has_jobs():
         print(WORKER_ADVICE, file=sys.stderr)

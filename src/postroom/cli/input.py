@@ -57,7 +57,15 @@ def add_pool_size(parser: Any) -> None:
 def add_consumer_choice(parser: Any) -> None:
     """Adds the options of ``run`` and ``deploy`` that choose the consumer and its grace period."""
     parser.add_argument(
-        "--worker", action="store_true", help="start postroom worker, which sizes itself, instead of process_queue"
+        "--worker",
+        action="store_true",
+        help="start postroom worker, which sizes itself, instead of process_queue. The setting worker does the same",
+    )
+    parser.add_argument(
+        "--max-concurrency",
+        metavar="N",
+        type=up_to(1000),
+        help="passed on to postroom worker, as the most jobs of one queue that run at a time; implies --worker",
     )
     add_pool_size(parser)
     parser.add_argument(
@@ -73,6 +81,23 @@ def add_consumer_choice(parser: Any) -> None:
 def pool_flags(args: Any) -> list[str]:
     """Returns the given options of ``add_pool_size``, for the command line of ``process_queue``."""
     return [f"--{name}={value}" for name in ("processes", "threads") if (value := getattr(args, name)) is not None]
+
+
+def asks_for_worker(args: argparse.Namespace) -> bool:
+    """Returns whether the options of ``add_consumer_choice`` choose ``postroom worker``."""
+    return bool(args.worker or args.max_concurrency)
+
+
+def ceiling_flags(args: argparse.Namespace) -> list[str]:
+    """Returns ``--max-concurrency`` for the command line of ``worker``, if it is given. Raises UsageError."""
+    if args.max_concurrency is None:
+        return []
+    if pool_flags(args):
+        raise UsageError(
+            "--max-concurrency is for a worker that sizes itself: leave it out, or leave out --processes and"
+            " --threads"
+        )
+    return [f"--max-concurrency={args.max_concurrency}"]
 
 
 def up_to(most: int) -> Callable[[str], int]:

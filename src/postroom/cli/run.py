@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from .app_and_broker import application_for
-from .input import add_consumer_choice, pool_flags
+from .input import add_consumer_choice, asks_for_worker, ceiling_flags, pool_flags
 
 
 def add_arguments(parser: Any) -> None:
@@ -26,6 +26,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
+    size_flags = [*pool_flags(args), *ceiling_flags(args)]
     app = application_for(args)
     if args.broker is not None:
         os.environ["POSTROOM_BROKER"] = args.broker  # an argument would be visible to every user
@@ -36,4 +37,4 @@ def run(args: Any) -> None:
     from .supervise import run as supervise
 
     hear_signals()
-    asyncio.run(supervise.run(app, args.worker, args.grace, pool_flags(args), args.reload, args.json))
+    asyncio.run(supervise.run(app, asks_for_worker(args), args.grace, size_flags, args.reload, args.json))

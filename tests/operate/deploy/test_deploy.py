@@ -137,7 +137,7 @@ def test_the_pool_and_the_grace_period_go_to_the_consumer(local: Project, output
 def test_the_grace_period_is_enough_for_the_longest_declared_timeout(local: Project) -> None:
     assert " worker --app=shop --grace=25 --shared" in local.ok("deploy", "systemd", "--worker")
     add_queue(local, "exports", ", timeout=900")
-    text = local.ok("deploy", "systemd", "--worker")
+    text = local.command("deploy", "systemd", "--worker").out
     assert "--grace=900 " in text
     assert "TimeoutStopSec=905" in text
 
@@ -148,7 +148,7 @@ def test_a_declared_timeout_gets_its_grace_although_it_equals_the_default(local:
     add_job(local, "first", decorator)
     assert "--grace=25 " in local.ok("deploy", "systemd", "--worker")
     add_job(local, "second", decorator, "timeout=300")
-    assert "--grace=300 " in local.ok("deploy", "systemd", "--worker")
+    assert "--grace=300 " in local.command("deploy", "systemd", "--worker").out
 
 
 @pytest.mark.slow
@@ -161,6 +161,43 @@ def test_an_application_with_jobs_is_told_of_the_worker(local: Project) -> None:
     assert result.err.endswith("add --worker to run jobs side by side\n")
     for words in (["systemd", "--worker"], ["systemd", "--threads", "8"], ["cron"]):
         assert local.command("deploy", *words).err == ""
+
+
+@pytest.mark.medium
+def test_the_setting_chooses_the_worker(local: Project) -> None:
+    add_job(local, "render", "job", "group='gpu'")
+    (local.folder / "shop" / "__init__.py").write_text("import postroom\npostroom.configure(worker=True)\n")
+    assert " worker --app=shop --grace=25 gpu" in local.ok("deploy", "systemd", "--group", "gpu")
+    passed_on(local, POSTROOM_WORKER="false")
+    assert " process_queue " in local.ok("deploy", "systemd")
+    passed_on(local, POSTROOM_WORKER="perhaps")
+    assert "worker from environment (POSTROOM_WORKER) is 'perhaps'" in local.command("deploy", "systemd").err
+
+
+def test_every_worker_gets_the_max_concurrency(local: Project) -> None:
+    add_job(local, "export", "job", "dedicated=True")
+    text = local.ok("deploy", "supervisor", "--max-concurrency", "256")
+    assert text.count(" worker --app=shop --grace=25 --max-concurrency=256 ") == 2
+    assert "sizes itself" in local.command("deploy", "supervisor", "--max-concurrency=9", "--threads=2").err
+
+
+@pytest.mark.medium
+def test_the_jobs_that_hold_up_a_restart_are_named(local: Project) -> None:
+    add_job(local, "film", "job", "timeout=3000, dedicated=True")
+    add_job(local, "mail", "job", "timeout=10, queue='low'")
+    add_job(local, "export", "job", "timeout=1800, queue='low'")
+    add_job(local, "trip", "flow", "timeout=None")
+    warning = local.command("deploy", "supervisor", "--worker").err
+    assert "for trip (no timeout), export (1800 s), and that worker" in warning
+    assert "dedicated=True" in warning
+    local.ok("deploy", "supervisor", "--worker", "--exclude=low", "--exclude=trip")
+
+
+def test_systemd_passes_a_reload_to_every_service(local: Project) -> None:
+    text = local.ok("deploy", "systemd")
+    assert "new code: sudo systemctl reload postroom-shop.target" in text
+    for line in ("ReloadPropagatedFrom=postroom-shop.target", "ExecReload=/bin/kill -HUP $MAINPID"):
+        assert text.count(line) == text.count("[Service]")
 
 
 def test_the_programs_can_read_their_home_and_have_a_grace_period(local: Project) -> None:
@@ -197,7 +234,7 @@ def test_small_queues_share_a_consumer_and_an_executor(local: Project, superviso
     add_queue(local, "films", ", timeout=None")
     add_queue(local, "kettles", ", dedicated=True")
     queues = [local.invites, "cups", "spoons", "films", "kettles"]
-    with Supervisord(local.ok("deploy", "supervisor")) as its:
+    with Supervisord(local.command("deploy", "supervisor").out) as its:
         eventually(lambda: [local.look(queue).consumers for queue in queues] == [1] * 5, its.log)
         eventually(lambda: len(its.pids()) == 2, its.log)
         executors = {name: len(children(pid)) for name, pid in its.pids().items()}

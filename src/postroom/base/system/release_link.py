@@ -19,7 +19,8 @@ PATH_VARIABLES: Final = ("PATH", "PYTHONPATH", PYTHONPATH_BEFORE, "POSTROOM_MANA
 def find_link(folder: Path, also_try: Iterable[Path] = ()) -> Path | None:
     """Returns the link through which this process has reached ``folder``, or None. It is looked for in the variable
     PWD, in the paths of Python and of the script, and in ``also_try``."""
-    paths = [Path(path) for path in (os.environ.get("PWD", ""), sys.executable, *sys.argv[:1], *also_try)]
+    typed = [os.environ.get("PWD", ""), sys.executable, *sys.argv[:1]]
+    paths = [*map(Path, typed), *also_try]
     candidates = [candidate for path in paths if path.is_absolute() for candidate in (path, *path.parents)]
     # Unlike the methods of Path, these functions accept a forbidden folder and a loop of links.
     targets = {link: os.path.realpath(link) for link in candidates if os.path.islink(link)}  # noqa: PTH114

@@ -1,7 +1,6 @@
 """The services of Nagios."""
 
 import shlex
-import sys
 
 from .plan import Plan
 
@@ -15,7 +14,7 @@ def text(plan: Plan) -> str:
 # First install the file that `postroom deploy cron` prints: it writes the results that Nagios reads.
 # The place of this file: /etc/nagios4/conf.d/{name}.cfg (on some systems /etc/nagios/objects/, named in nagios.cfg)
 # To load it: sudo nagios4 -v /etc/nagios4/nagios.cfg && sudo systemctl reload nagios4
-# Nagios runs the commands as its own user, who must be able to run {sys.executable}.
+# Nagios runs the commands as its own user, who must be able to run {plan.command[0]}.
 # The contact group admins and the period 24x7 are those of the files Nagios comes with.
 
 define host {{
@@ -41,7 +40,7 @@ define service {{
     path = plan.environment.get("PYTHONPATH")
     environment = ["env", f"PYTHONPATH={path}"] if path else []
     for check in plan.checks():
-        words = [sys.executable, "-m", "postroom", "check", check, "--cron-read", f"{plan.results()}/{check}"]
+        words = [plan.command[0], "-m", "postroom", "check", check, "--cron-read", f"{plan.results()}/{check}"]
         # Unescaped, a dollar sign begins a macro, and a semicolon a comment.
         line = shlex.join(environment + words).replace("$", "$$").replace(";", r"\;")
         printed += f"""

@@ -8,10 +8,12 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from types import ModuleType
 
 from msgspec import Struct, structs
 
 from postroom.base.settings import Settings, default_grace
+from postroom.base.system.release_link import find_link, with_folder_replaced
 from postroom.base.url import masked
 from postroom.core.queues import registry
 from postroom.core.queues.grace import needed_grace
@@ -20,7 +22,6 @@ from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, SettingsError, UnknownQueue, did_you_mean
 from postroom.operate.health.backlog import SHARED_CONSUMER, queues_by_consumer
-from postroom.operate.import_application import load_application
 
 STOP_MARGIN = 5
 """Seconds after the grace period until a process that does not stop is killed."""
@@ -73,7 +74,8 @@ class Plan(Programs):
     their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events. ``pool``: the flags
     that size the consumer of the shared queues. ``grace``: the grace period of all consumers. ``is_worker``:
     whether they are ``postroom worker``, and not ``process_queue``. ``group``: the group whose worker is the only
-    service. ``excluded``: the groups and queues that are left to other services."""
+    service. ``excluded``: the groups and queues that are left to other services. ``ceiling``: the flag
+    ``--max-concurrency`` for all workers, if it is given."""
 
     user: str
     shared: bool
@@ -81,6 +83,7 @@ class Plan(Programs):
     outbox: bool
     live: bool
     pool: list[str]
+    ceiling: list[str]
     grace: float
     is_worker: bool
     group: str | None = None
@@ -96,7 +99,7 @@ class Plan(Programs):
         flags = ["--worker"] if self.is_worker else []
         if self.group is not None:
             flags.append(f"--group={self.group}")
-        return "".join(f" {flag}" for flag in flags + self.exclude_flags)
+        return "".join(f" {flag}" for flag in flags + self.exclude_flags + self.ceiling)
 
     @property
     def stop_timeout(self) -> int:
@@ -119,7 +122,7 @@ class Plan(Programs):
         if self.is_worker:
             verb = ["worker"] if self.app else ["postroom", "worker"]
         flags = [*self.exclude_flags, *self.pool] if which in ("--shared", self.group) else []
-        return [*self.command, *verb, *self.app, grace, which, *flags]
+        return [*self.command, *verb, *self.app, grace, *self.ceiling, which, *flags]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""
@@ -149,20 +152,22 @@ class Plan(Programs):
 
 def plan(
     app: str,
+    module: ModuleType,
+    *,
     user: str | None = None,
     name: str | None = None,
     pool: Sequence[str] = (),
+    ceiling: Sequence[str] = (),
     grace: float | None = None,
     with_secrets: bool = False,
     is_worker: bool = False,
 ) -> Plan:
-    """Imports the application and reads its queues and settings. ``user``: the owner of the processes, by default the
+    """Reads the queues and settings of the imported ``module``. ``user``: the owner of the processes, by default the
     current one. ``name``: what names begin with after ``postroom-``; by default the namespace, or the name of the
     application: in Django of the folder with ``manage.py``. ``with_secrets``: secrets in the environment are not
     refused, because the caller replaces them by references.
 
     Raises DeclarationError if no queue has a handler, and SettingsError if the settings do not fit into files."""
-    module = load_application(app)
     current = settings()
     # The consumer of a flow's queue also serves its companions.
     companions = {name for assignment in registry.assignments().values() for name in assignment.companions}
@@ -205,15 +210,45 @@ def plan(
         outbox=any(source.used for source in sources()),
         live=current.live_secret is not None,
         pool=list(pool),
+        ceiling=list(ceiling),
         grace=max(default_grace(is_worker), needed_grace()) if grace is None else grace,
         is_worker=is_worker,
     )
+    _refuse_quotes(made)
+    return made
+
+
+def _refuse_quotes(made: Plan) -> None:
     for value in [*made.command, *made.app, made.directory, made.user, *made.environment.values(), *made.written]:
         if not value.isprintable() or '"' in value or "'" in value:
             raise SettingsError(
                 f"{value!r} has quotes or unprintable characters, which not every file can hold: rename it"
             )
-    return made
+
+
+def through_release_link(resolved: Plan) -> Plan:
+    """Returns the plan with paths that outlast a release, if a symbolic link points to the application's folder."""
+    folder = Path(resolved.directory)
+    # A deployment tool may start this command without a shell, so the usual name of the link is tried too.
+    link = find_link(folder, also_try=[folder, *(parent / "current" for parent in folder.parents)])
+    if link is None:
+        return resolved
+
+    def lasting(text: str) -> str:
+        return with_folder_replaced(text, link.resolve(), link)
+
+    environment = {name: lasting(value) for name, value in resolved.environment.items()}
+    environment["PWD"] = lasting(resolved.directory)  # A worker finds the link there.
+    linked = structs.replace(
+        resolved,
+        command=[lasting(word) for word in resolved.command],
+        mail_server=[lasting(word) for word in resolved.mail_server],
+        directory=lasting(resolved.directory),
+        written=[lasting(path) for path in resolved.written],
+        environment=environment,
+    )
+    _refuse_quotes(linked)
+    return linked
 
 
 def narrowed(whole: Plan, group: str | None, excluded: Sequence[str]) -> Plan:

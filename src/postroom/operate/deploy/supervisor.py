@@ -21,11 +21,14 @@ def text(plan: Plan) -> str:
     variables = {**plan.environment, "HOME": _home(plan.user)}
     environment = ",".join(f'{name}="{value}"' for name, value in variables.items())
     printed = f"""\
-; Postroom's workers, printed by `postroom deploy supervisor`. A new queue needs a restart.
+; Postroom's workers, printed by `postroom deploy supervisor`.
 ; Print the file again after adding a queue that is dedicated=True, live events, or mails that are received.
 ; Its place: /etc/supervisor/conf.d/{plan.name}.conf (on some systems /etc/supervisord.d/{plan.name}.ini)
 ; To load it: supervisorctl update
-; To run new code: supervisorctl restart {plan.name}:*
+; To run new code: supervisorctl signal HUP {plan.name}:*
+;   Running jobs finish on the old code. Each worker logs "loaded the new code", or why it keeps the old.
+; To restart fully, as after upgrading Postroom: supervisorctl signal TERM {plan.name}:*
+;   Each program starts again at once, whereas `supervisorctl restart` would wait for the slowest.
 ; supervisord rotates the logs itself.
 
 [group:{plan.name}]

@@ -40,12 +40,14 @@ def text(plan: Plan) -> str:
     target = f"{plan.name}.target"
     served = "all queues" if plan.group is None else f"the group {plan.group}"
     return f"""\
-# Postroom's workers, printed by `postroom deploy systemd`. A new queue needs a restart.
+# Postroom's workers, printed by `postroom deploy systemd`.
 # Print it again after adding a queue that is dedicated=True, live events, or mails that are received.
 # Each file stands below its name. To install and load them:
 #   … postroom deploy systemd{plan.deploy_flags} | sudo awk '/^# file: /{{file=$3}} file{{print > file}}'
 #   sudo systemctl daemon-reload && sudo systemctl enable {target} && sudo systemctl restart {target}
-# To run new code: sudo systemctl restart {target}
+# To run new code: sudo systemctl reload {target}
+#   Running jobs finish on the old code. Each worker logs "loaded the new code", or why it keeps the old.
+# To restart fully, as after upgrading Postroom: sudo systemctl restart {target}
 {"".join(units)}
 # file: /etc/systemd/system/{target}
 [Unit]
@@ -68,12 +70,15 @@ Description=Postroom: {what}
 Wants=network-online.target
 After=network-online.target
 PartOf={plan.name}.target
+ReloadPropagatedFrom={plan.name}.target
 StartLimitIntervalSec=0
 
 [Service]
 {more}Restart=always
 RestartSec=2
 TimeoutStopSec={plan.stop_timeout}
+# A worker reloads its code. Any other program exits, and is started again.
+ExecReload=/bin/kill -HUP $MAINPID
 ExecStart={command}
 User={plan.user}
 WorkingDirectory={literal(plan.directory)}
