@@ -27,7 +27,7 @@ run: $(FOR_EXAMPLE) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
 
 assistant: .venv/.made ## the example with FastAPI [PORT=8000]
-	@cd examples/assistant && ../../$(PYTHON) -m postroom run --app app --worker
+	@cd examples/assistant && ../../$(PYTHON) -m postroom run --app app
 
 test: $(FOR_TESTS) ## the short tests [AREA='live core/consumer' adds all tests of these folders] [JOBS=4]
 	@$(PYTEST) $(SHORT)

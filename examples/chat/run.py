@@ -125,7 +125,7 @@ def _start(folder: Path, options: argparse.Namespace) -> "subprocess.Popen[bytes
         os.environ["POSTROOM_SECRETS"] = str(Path(options.secrets).resolve())
     _prepare(folder)
     return subprocess.Popen(
-        [sys.executable, "manage.py", "postroom", "run", "--worker", "--reload"],
+        [sys.executable, "manage.py", "postroom", "run", "--reload"],
         cwd=HERE,
         stdin=subprocess.DEVNULL,
         process_group=0,

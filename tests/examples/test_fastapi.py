@@ -60,7 +60,7 @@ def site(folder):
     port, log = free_ports(1)[0], folder / "log"
     environment = {name: value for name, value in os.environ.items() if name != "POSTROOM_BROKER"}
     environment |= PATIENT_SETTINGS | {"PORT": str(port)}
-    command = [sys.executable, "-m", "postroom", "run", "--app", "app", "--worker"]
+    command = [sys.executable, "-m", "postroom", "run", "--app", "app"]
     with (
         log.open("w") as file,
         subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file) as run,

@@ -1,8 +1,8 @@
 """Runs a worker for all queues, together with the other programs in the settings, and restarts any that exit.
 
-Use it for development and small servers. It also runs a live server if the application needs one, and without
-``--worker`` a relay. The setting ``programs`` lists the other programs. They stop together, and one that has not
-exited 5 seconds after the grace period is killed.
+Use it for development and small servers. It also runs a live server if the application needs one, and beside
+``process_queue`` a relay. The setting ``programs`` lists the other programs. They stop together, and one that has
+not exited 5 seconds after the grace period is killed.
 """
 
 import os

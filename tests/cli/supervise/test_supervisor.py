@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from testbed.waiting import PATIENCE, eventually
+from tests.core.consumer.stage import children
 from tests.project import Project
 
 SETTINGS = """
@@ -273,3 +274,16 @@ def test_as_the_first_process_of_a_container_it_reaps_orphans(
     script = "orphan=$(sleep 0.1 >/dev/null & echo $!); while kill -0 $orphan; do sleep 0.1; done; exit 3"
     running = run(web=["sh", "-c", script])
     running.until(r"^web     \| ended with status 3 ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("setting", "flags"), [(True, []), (False, ["--max-concurrency=256"])])
+def test_the_setting_or_a_ceiling_chooses_the_worker(
+    local: Project, run: Callable[..., Running], setting: bool, flags: list[str]
+) -> None:
+    local.environment["POSTROOM_WORKER"] = str(setting)
+    running = run(*flags)
+    running.until("consuming")
+    commands = [Path(f"/proc/{pid}/cmdline").read_text().split("\0") for pid in children(running.process.pid)]
+    assert any({"worker", *flags} <= set(command) for command in commands)
+    assert running.end() == 0
