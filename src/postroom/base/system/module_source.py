@@ -73,7 +73,7 @@ class Module:
         """Yields the modules of this package, except its tests, its migrations and its script. ``with_folders``
         includes packages that have no ``__init__.py``."""
         for module in self._children(with_folders):
-            if not (module.name.endswith(".__main__") or module._is_test() or module._is_migrations()):
+            if not (module.name.endswith(".__main__") or module.is_test() or module._is_migrations()):
                 yield module
 
     def descendants(self, with_folders: bool = False) -> Iterator["Module"]:
@@ -85,14 +85,33 @@ class Module:
     def declares(self) -> bool:
         """Returns whether importing this module declares something of Postroom's, or it consists of imports of which
         one does. A module with a syntax error counts if it has such a decorator, so that its import reports it."""
-        if self._may_declare() and (self._tree is None or any(self.declarations(DECLARATIONS))):
+        if self.may_declare() and (self._tree is None or any(self.declarations(DECLARATIONS))):
             return True
         if re.search(r"(?m)^(?:def|async|class|if|@)", self.text) or self._tree is None:
             return False
         if any(isinstance(node, ast.Call) for node in ast.walk(self._tree)):
             return False
         imported = filter(None, map(self.follow, self.imports()))
-        return any(each._may_declare() and any(each.declarations(DECLARATIONS)) for each in imported)
+        return any(each.may_declare() and any(each.declarations(DECLARATIONS)) for each in imported)
+
+    def imported_job_modules(self) -> Iterator["Module"]:
+        """Yields the modules with handlers that this module imports under no condition."""
+        # The text is searched first, because most modules import no job, and parsing them would delay the start.
+        if any(self._job_modules_of(self._import_lines)) and self._tree is not None:
+            yield from self._job_modules_of(self._tree.body)
+
+    def _job_modules_of(self, statements: Iterable[ast.AST]) -> Iterator["Module"]:
+        imports = [node for node in statements if isinstance(node, ast.Import | ast.ImportFrom)]
+        for module in filter(None, map(self.follow, self._imported_by(imports))):
+            is_ours = module.name.partition(".")[0] == "postroom"
+            if is_ours or not any(name in module.text for name in HANDLERS):
+                continue
+            if module.may_declare() and any(module.declarations(HANDLERS)):
+                yield module
+
+    @property
+    def has_syntax_error(self) -> bool:
+        return self._tree is None
 
     def declarations(self, kinds: frozenset[str]) -> Iterator[tuple[str, int]]:
         """Yields the name and line of what this module declares, when it is imported, with one of Postroom's
@@ -109,7 +128,7 @@ class Module:
     def factory_calls(self) -> Iterator[tuple[str, int]]:
         """Yields the name and line of each call at import whose function, in any module, declares a handler. That
         function may as well be an application's factory, which is why ``declares`` does not count them all."""
-        if self._may_declare() and self._tree is not None:
+        if self.may_declare() and self._tree is not None:
             search = _Search(HANDLERS, self)
             for node in _at_import(self._tree.body):
                 if isinstance(node, ast.Call) and search.finds(self, _dotted(node), True):
@@ -120,7 +139,10 @@ class Module:
         include attributes, strings passed to functions such as ``import_module``, and ``ANY_MODULE``."""
         if self._tree is None:
             return
-        for node in ast.walk(self._tree) if in_functions else _at_import(self._tree.body):
+        yield from self._imported_by(ast.walk(self._tree) if in_functions else _at_import(self._tree.body))
+
+    def _imported_by(self, nodes: Iterable[ast.AST]) -> Iterator[str]:
+        for node in nodes:
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -161,7 +183,7 @@ class Module:
                 names.update(each.name for each in found if each.name.isidentifier() and each.name != "__pycache__")
         return filter(None, (self._sources.find(f"{self.name}.{name}") for name in sorted(names)))
 
-    def _is_test(self) -> bool:
+    def is_test(self) -> bool:
         """Returns whether this module or package holds tests. One with a name such as ``ab_tests`` or
         ``test_connection`` counts only if its source shows tests, because a module of jobs may have such a name."""
         name = self.name.rpartition(".")[2]
@@ -181,7 +203,7 @@ class Module:
             re.fullmatch(r"\d.*|env", each.name) for each in pkgutil.iter_modules(self.folders)
         )
 
-    def _may_declare(self) -> bool:
+    def may_declare(self) -> bool:
         """Returns whether the module mentions Postroom, or has a decorator or a top-level call that leads to one of
         ``DECLARATIONS``. It searches the text, because parsing every module would delay the start."""
         if "postroom" in self.text and self._tree is not None:
@@ -189,15 +211,48 @@ class Module:
         search = _Search(DECLARATIONS, self)
         names = {*_DECORATOR.findall("\n" + self.text), *(name for name in DECLARATIONS if name in self.text)}
         names.update(_CALL.findall(_DEFINITION.sub("", self.text)))
-        if not names:
-            return False
+        return any(search.finds_in(self, self._import_lines, name, True) for name in names)
+
+    @cached_property
+    def _import_lines(self) -> list[ast.stmt]:
+        """The lines that look like imports, wherever they are."""
         trees = filter(None, map(_parse, _IMPORT.findall("\n" + self.text)))
-        imports = [node for tree in trees for node in tree.body]
-        return any(search.finds_in(self, imports, name, True) for name in names)
+        return [node for tree in trees for node in tree.body]
 
     @cached_property
     def _tree(self) -> ast.Module | None:
         return _parse(self.text)
+
+
+def users_of_handlers(modules: list[Module]) -> list[Module]:
+    """Returns the modules whose text has a call or a decorator that is named like one of ``HANDLERS``, or like a
+    wrapper of one in these modules. Only those are worth parsing, which takes seconds for a whole project."""
+    names = set(HANDLERS)
+    unsearched = set(HANDLERS)
+    users = set()
+    while unsearched:
+        name = unsearched.pop()
+        use = re.compile(rf"@[\w.]*\b{name}\b|\b{name}\(")
+        for module in modules:
+            if name not in module.text:
+                continue
+            if use.search(module.text):
+                users.add(module)
+            wrappers = _wrappers_of(name, module.text) - names
+            names |= wrappers
+            unsearched |= wrappers
+    return [module for module in modules if module in users]
+
+
+def _wrappers_of(name: str, text: str) -> set[str]:
+    """Returns the aliases of a function in this source, and the global variables and functions that use it."""
+    wrappers = set(re.findall(rf"\b{name} as (\w+)", text))
+    wrappers.update(re.findall(rf"(?m)^(\w+)(?::.*)? ?= ?(?:[\w.]+\(\s*)?[\w.]*\b{name}\b", text))
+    use = re.compile(rf"\n.*(?:(?:@|partial\()[\w.]*\b{name}\b|\b{name}\()")
+    for definition in _DEFINITION.findall(text):
+        if definition.startswith("def ") and name in definition and use.search(definition):
+            wrappers.update(re.findall(r"^def +(\w+)", definition))
+    return wrappers
 
 
 class _Search:

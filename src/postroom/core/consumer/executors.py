@@ -106,14 +106,16 @@ class Executors:
         serves: bool = True,
         is_quarantine: bool = False,
         queues: list[str] | None = None,
+        finds_unimported: bool = False,
     ) -> ExecutorProcess:
         """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
         for ``queues`` if they are given. For ``serves`` and ``alone``, see ``ExecutorProcess``."""
         executor = self._add(serves, is_quarantine)
         parent = None if template is None else template.process
         if parent is None or not self._fork(executor, parent, is_template=False):
+            start = structs.replace(self._start, finds_unimported=finds_unimported)
             try:
-                executor.spawn(self._start if queues is None else structs.replace(self._start, queues=queues))
+                executor.spawn(start if queues is None else structs.replace(start, queues=queues))
             except OSError:  # A new release may lack its Python. A shutdown must not wait for this executor.
                 executor.ended(1)
                 raise
@@ -179,7 +181,7 @@ class Executors:
         """Starts an executor, waits until it has imported the application, and returns it with the declarations.
         Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
         error."""
-        executor, answer = self.start(template, serves), None
+        executor, answer = self.start(template, serves, finds_unimported=serves), None
         try:
             answer = await executor.answer()
         finally:

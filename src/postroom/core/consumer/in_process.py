@@ -49,7 +49,7 @@ def run(
     stdout for every consumed event. ``/healthz`` at the address ``health`` always answers 200, even at a breakpoint.
     With ``until_empty``, it also stops when nothing is ready or running. Raises PostroomError if the consumer cannot
     start."""
-    start = Start(app, flags, [], True, queues=queues.named, pool=PoolFlags(processes=1))
+    start = Start(app, flags, [], True, queues=queues.named, pool=PoolFlags(processes=1), finds_unimported=True)
     load(start)
     declared = start_up(start)
     if declared.broker_warning:

@@ -248,6 +248,10 @@ def start_up(start: Start) -> Declared:
     declared = _declare(startup, start.pool)
     for extension in extensions.select(Extension.before_serving):
         extension.before_serving(startup.queues or list(registry.assignments()))
+    if start.finds_unimported:
+        from postroom.core.queues.unimported import warnings_of_unimported  # further executors do not need it
+
+        declared.unimported = warnings_of_unimported(start.app)
     return declared
 
 

@@ -55,7 +55,8 @@ and ``StartFailed``."""
 class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
     consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
-    ``queues`` are those that the command names, if it names any."""
+    ``queues`` are those that the command names, if it names any. ``finds_unimported`` asks for
+    ``Declared.unimported``."""
 
     app: str
     flags: dict[str, str]
@@ -66,6 +67,7 @@ class Start(Struct, tag=1, array_like=True):
     forks: bool = False
     queues: list[str] = []
     pool: PoolFlags = PoolFlags()
+    finds_unimported: bool = False
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -130,7 +132,8 @@ class Declared(Struct, tag=2, array_like=True):
     An extension must record the ending of an event if its queue is in ``on_buried``, or if it has one of
     ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
     ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
-    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one."""
+    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. ``unimported`` has a
+    warning for each module whose jobs the application does not import."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -148,6 +151,7 @@ class Declared(Struct, tag=2, array_like=True):
     history: HistoryOptions = HistoryOptions()
     has_burial_listeners: bool = False
     database: DatabaseKind = DatabaseKind.NONE
+    unimported: list[str] = []
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))

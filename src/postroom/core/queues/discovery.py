@@ -6,11 +6,14 @@ import inspect
 import sys
 from collections.abc import Iterable
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, did_you_mean
+
+JOB_MODULES: Final = ("jobs", "tasks", "queue_processors", "worker.queue_processors")
+"""Where a package may have its jobs, besides ``workers``. The last two are Zulip's."""
 
 _created: dict[tuple[ModuleType, str], object] = {}
 """The applications that factories have returned. A command may load its application several times."""
@@ -91,15 +94,25 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 def job_modules(packages: Iterable[str]) -> list[str]:
-    """Returns the modules ``jobs`` and ``tasks`` of these imported packages, and the modules at any depth below
-    them, if they declare something of Postroom's. That is read from their source, because such a module may as well
-    belong to another task queue, or be a script."""
-    names = [f"{package}.{name}" for package in packages for name in ("jobs", "tasks")]
-    existing = [name for name in names if name in sys.modules or importlib.util.find_spec(name)]
-    if not existing:
+    """Returns the ``JOB_MODULES`` of these imported packages, and the modules at any depth below them, if they
+    declare something of Postroom's. That is read from their source, because such a module may as well belong to
+    another task queue, or be a script. In place of any other one, it returns the modules whose jobs that imports."""
+    candidates = []
+    for package in packages:
+        for name in JOB_MODULES:
+            child = f"{package}.{name.partition('.')[0]}"  # The search for a grandchild would import the child.
+            if child in sys.modules or importlib.util.find_spec(child):
+                candidates.append(f"{package}.{name}")
+    if not candidates:
         return []
     from postroom.base.system.module_source import Sources  # late, because most processes do without it
 
-    found = filter(None, map(Sources().find, existing))
-    modules = [each for module in found for each in (module, *module.descendants(with_folders=True))]
-    return [each.name for each in modules if each.declares()]
+    declaring: list[str] = []
+    imported: list[str] = []
+    for found in filter(None, map(Sources().find, candidates)):
+        for module in (found, *found.descendants(with_folders=True)):
+            if module.declares():
+                declaring.append(module.name)
+            else:
+                imported += (other.name for other in module.imported_job_modules())
+    return list(dict.fromkeys(declaring + imported))

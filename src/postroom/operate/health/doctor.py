@@ -21,6 +21,7 @@ from postroom.base.wire.decodable import trouble
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry, unused_broker
 from postroom.core.queues.project import packages
+from postroom.core.queues.unimported import warnings_of_unimported
 from postroom.core.runtime import runtime
 from postroom.core.runtime.configuration import unknown_variables
 from postroom.core.runtime.extension import Extension
@@ -55,6 +56,8 @@ def diagnose_application() -> Iterator[Finding]:
         else:
             load_application(app)
             yield Finding.ok("application", f"{app} is imported")
+            for warning in warnings_of_unimported(app):
+                yield Finding.warning("application", warning)
         current = settings()
     except PostroomError as error:
         yield Finding.problem("application", str(error))
