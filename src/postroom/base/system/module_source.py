@@ -21,6 +21,9 @@ DECLARATIONS: Final = HANDLERS | {"lifespan", "on_buried", "around_consume", "ar
 ANY_MODULE: Final = "*"
 """Stands for an import whose name is computed."""
 
+MAX_WRAPPERS: Final = 50
+"""With more names than this, all modules are examined, because each name costs a search of all their texts."""
+
 _IMPORTERS: Final = frozenset({"import_module", "__import__", "import_string", "autodiscover_modules"})
 _TAKE_MODULES: Final = _IMPORTERS | {"include", "Celery"}
 _IMPORT: Final = re.compile(r"\n[ \t]*((?:from [\w.]+ )?import (?:\([^)]*\)|.*))")
@@ -231,10 +234,12 @@ def users_of_handlers(modules: list[Module]) -> list[Module]:
     unsearched = set(HANDLERS)
     users = set()
     while unsearched:
+        if len(names) > MAX_WRAPPERS:
+            return modules
         name = unsearched.pop()
         use = re.compile(rf"@[\w.]*\b{name}\b|\b{name}\(")
         for module in modules:
-            if name not in module.text:
+            if name not in module.text or not re.search(rf"{name}\b", module.text):
                 continue
             if use.search(module.text):
                 users.add(module)
@@ -246,7 +251,10 @@ def users_of_handlers(modules: list[Module]) -> list[Module]:
 
 def _wrappers_of(name: str, text: str) -> set[str]:
     """Returns the aliases of a function in this source, and the global variables and functions that use it."""
-    wrappers = set(re.findall(rf"\b{name} as (\w+)", text))
+    imports = "\n".join(_IMPORT.findall("\n" + text))
+    if name in HANDLERS and not re.search(rf"\b(?:postroom|{name})\b", imports):
+        return set()  # Here it is an ordinary word.
+    wrappers = set(re.findall(rf"\b{name} as (\w+)", imports))
     wrappers.update(re.findall(rf"(?m)^(\w+)(?::.*)? ?= ?(?:[\w.]+\(\s*)?[\w.]*\b{name}\b", text))
     use = re.compile(rf"\n.*(?:(?:@|partial\()[\w.]*\b{name}\b|\b{name}\()")
     for definition in _DEFINITION.findall(text):
