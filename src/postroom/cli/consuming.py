@@ -160,7 +160,18 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
         if open_files < OPEN_FILES:
             pool = structs.replace(pool, open_files=open_files)
     options = Options(
-        app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
+        app=app,
+        queues=queues,
+        flags=flags,
+        grace=args.grace,
+        each=each,
+        health=args.health,
+        log=style,
+        kill_after=kill_after,
+        pool=pool,
+        forks=not args.no_fork,
+        until_empty=args.until_empty,
+        reload=is_worker and args.reload,
     )
     return asyncio.run(consume(options, _watch))
 

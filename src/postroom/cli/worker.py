@@ -28,6 +28,12 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     add_consumer_options(parser, is_worker=True)
     parser.add_argument(
+        "--reload",
+        action="store_true",
+        help="for development: reload your code when a Python file is saved, and let breakpoint() outlast a job's "
+        "timeout; needs the extra postroom[reload]",
+    )
+    parser.add_argument(
         "--max-concurrency",
         metavar="N",
         type=up_to(1000),
@@ -58,6 +64,12 @@ def run(args: Any) -> int:
             "--max-concurrency, --memory and --connections are for a worker that sizes itself: leave them out, or"
             " leave out --processes, --threads, --concurrency and --in-process"
         )
+    if args.reload:
+        if args.in_process or args.until_empty:
+            raise UsageError("--reload does not work with --in-process or --until-empty: leave one of them out")
+        from postroom.base.system.source_watcher import require_watchfiles
+
+        require_watchfiles()
     from postroom.core.consumer.choice import Choice  # --help does without
 
     queues = [*(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]

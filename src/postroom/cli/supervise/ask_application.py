@@ -16,7 +16,7 @@ from postroom.core.consumer.application_process import ApplicationProcess, NoAns
 from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.queues.grace import needed_grace
-from postroom.core.queues.project import is_own_package
+from postroom.core.queues.project import source_folders
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import NAME_THE_FACTORY, DeclarationError, PostroomError
@@ -71,20 +71,10 @@ def _describe(app: str) -> Application:
                 "there is nothing to run: no job or handler is declared, and the setting programs is empty. "
                 f"{NAME_THE_FACTORY}"
             )
-        answer.folders = _folders(current.base_dir)
+        answer.folders = source_folders(current.base_dir)
     except PostroomError as error:
-        answer = Application(folders=_folders(str(Path.cwd())), mistake=str(error))
+        answer = Application(folders=source_folders(str(Path.cwd())), mistake=str(error))
     return answer
-
-
-def _folders(base_dir: str) -> list[str]:
-    """Returns ``base_dir`` and the folders of the application's packages and modules."""
-    folders = {base_dir}
-    for name, module in list(sys.modules.items()):
-        if "." not in name and is_own_package(name):
-            file = getattr(module, "__file__", None)
-            folders |= {str(Path(file).parent)} if file else set(module.__path__)
-    return sorted(folders)
 
 
 if __name__ == "__main__":

@@ -1,16 +1,13 @@
 """``postroom run``: decides which programs to start, and reloads them when code is saved."""
 
 import asyncio
-import contextlib
 import sys
-from collections.abc import Callable
-from importlib.util import cache_from_source, find_spec
-from pathlib import Path
 
 from postroom.base.settings import LIVE, RELAY, WORKER_ADVICE, WORKERS, default_grace
 from postroom.base.system.child_processes import python
+from postroom.base.system.source_watcher import require_watchfiles, watch_sources
 from postroom.base.text.printable import show
-from postroom.errors import DeclarationError, PostroomError
+from postroom.errors import DeclarationError
 
 from .ask_application import Application, ask
 from .output import Output
@@ -23,8 +20,8 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
     With ``reload``, the workers reload when a Python file is saved.
 
     If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed."""
-    if reload and find_spec("watchfiles") is None:
-        raise PostroomError("--reload needs watchfiles: pip install 'postroom[reload]'")
+    if reload:
+        require_watchfiles()
     application = await ask(app)
     while application.mistake:
         if not reload:
@@ -42,7 +39,7 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
     supervisor = Supervisor(programs, grace, output)
     if not reload:
         return await supervisor.run()
-    watching = asyncio.ensure_future(_watch(application.folders, supervisor.reload))
+    watching = asyncio.ensure_future(watch_sources(application.folders, supervisor.reload))
     await asyncio.sleep(0)  # so that watching begins before a program reads the code
     try:
         return await supervisor.run()
@@ -75,7 +72,7 @@ async def _ask_after_save(app: str, before: Application) -> Application:
     same mistake, it first waits until a file is saved."""
     show(f"{before.mistake}\nwaiting for a file to be saved", file=sys.stderr, flush=True)
     saved = asyncio.Event()
-    watching = asyncio.ensure_future(_watch(before.folders, saved.set))
+    watching = asyncio.ensure_future(watch_sources(before.folders, saved.set))
     await asyncio.sleep(0)  # so that watching begins
     application = await ask(app)  # the file may have been saved before that
     if application.mistake == before.mistake:
@@ -83,19 +80,3 @@ async def _ask_after_save(app: str, before: Application) -> Application:
         application = await ask(app)
     watching.cancel()
     return application
-
-
-async def _watch(folders: list[str], changed: Callable[[], None]) -> None:
-    """Calls ``changed`` when Python files below the folders were saved, created or deleted, after deleting their
-    bytecode. Changes within 50 ms cause one call."""
-    import watchfiles
-
-    async for changes in watchfiles.awatch(
-        *folders, watch_filter=watchfiles.PythonFilter(), debounce=200, step=50, recursive=True
-    ):
-        for _, path in changes:
-            # Python compares only size and second of a source with its compiled file. So it would miss a second save
-            # within one second.
-            with contextlib.suppress(OSError):
-                Path(cache_from_source(path)).unlink()
-        changed()

@@ -9,7 +9,9 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Collection, Coroutine
+from contextlib import suppress
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, Final
 
 from msgspec import Struct
@@ -21,6 +23,8 @@ from postroom.base.policy.startup import PoolFlags
 from postroom.base.settings import default_grace
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.endpoint import serve
+from postroom.base.system.libraries import is_library
+from postroom.base.system.source_watcher import SourceWatcher
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
 from postroom.brokers.base import Broker
@@ -73,7 +77,7 @@ class Options(Struct, frozen=True):
     between the soft and the hard time limit. ``each`` prints a line for every event.
     ``health`` is the address of the health endpoint. ``pool`` sizes the pool that all queues share, if there
     is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
-    nothing is ready or running."""
+    nothing is ready or running. With ``reload``, it reloads the code when a file is saved, and supports debuggers."""
 
     app: str
     queues: Choice
@@ -86,6 +90,7 @@ class Options(Struct, frozen=True):
     pool: PoolFlags
     forks: bool
     until_empty: bool = False
+    reload: bool = False
 
     @property
     def usual_grace(self) -> float:
@@ -114,42 +119,72 @@ async def consume(options: Options, watch: Watch) -> int:
         loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else reload_asked.set)
     named = options.queues.named
     start = Start(
-        options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named, options.pool
+        options.app,
+        options.flags,
+        sys.path,
+        foreground,
+        options.log,
+        PROTOCOL,
+        options.forks,
+        named,
+        options.pool,
+        is_development=options.reload,
     )
     executors = Executors(
         start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
     )
     health, endpoint = Health(), None
+    sources = SourceWatcher()
     try:
+        if options.reload:
+            sources.add(_likely_source_folders(options.app))
         if options.health is not None:
             endpoint = await serve(options.health, {"/healthz": health.page})
         # The first executor imports the application. Then we know where the broker is.
-        importing = loop.create_task(_first_executor(executors, options.app, retries=not options.until_empty))
+        importing = loop.create_task(_first_executor(executors, options, sources))
         if options.until_empty:
             reporting = loop.create_task(report_slow_import(options.app))
             importing.add_done_callback(lambda _: reporting.cancel())
         if not await stop.unless_before(importing):
             importing.cancel()
             return int(stop.failed)
-        consumer = Consumer(options, executors, stop, reload_asked, *importing.result())
+        consumer = Consumer(options, executors, stop, reload_asked, sources, *importing.result())
         return await consumer.run(systemd, health, hangs_up and not foreground, watch)
     finally:
+        sources.close()
         executors.close()
         if endpoint is not None:
             endpoint.close()
 
 
-async def _first_executor(executors: Executors, app: str, retries: bool) -> tuple[ExecutorProcess, Declared]:
+def _likely_source_folders(app: str) -> list[str]:
+    """Returns the folders to watch until the application has been imported, and can name its own."""
+    folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    with suppress(ImportError, ValueError):
+        if spec := find_spec(app.partition(":")[0].partition(".")[0]):
+            folders += spec.submodule_search_locations or ()
+    return [folder for folder in folders if not is_library(folder)]
+
+
+async def _first_executor(
+    executors: Executors, options: Options, sources: SourceWatcher
+) -> tuple[ExecutorProcess, Declared]:
     """Starts the first executor, and returns it with the declarations. Raises DeclarationError if the import fails,
-    or if the executor dies and ``retries`` is false. With ``retries``, a dead one is restarted with backoff."""
+    unless ``reload`` lets it wait for a correction. A dead executor is restarted with backoff, except with
+    ``until_empty``."""
+    app = options.app
     failures = 0
     while True:
         try:
             return await executors.first()
         except DeclarationError as error:
-            raise DeclarationError(f"{app} cannot be started:\n{error}") from None
+            if not options.reload:
+                raise DeclarationError(f"{app} cannot be started:\n{error}") from None
+            log.error("%s cannot be started:\n%s\nwaiting for a file to be saved", app, error)
+            await sources.wait_for_save()
+            continue
         except ChildProcessError as error:
-            if not retries:
+            if options.until_empty:
                 raise DeclarationError(f"{app} cannot be imported: {error}") from None
             if failures == 0:
                 log.error("cannot import %s: %s; Postroom keeps trying", app, error)
@@ -166,6 +201,7 @@ class Consumer:
         executors: Executors,
         stop: "Stop",
         reload_asked: asyncio.Event,
+        sources: SourceWatcher,
         first: ExecutorProcess,
         declared: Declared,
     ) -> None:
@@ -181,6 +217,8 @@ class Consumer:
         self._executors = executors
         self._stop = stop
         self._reload_asked = reload_asked
+        self._sources = sources
+        sources.add(declared.source_folders)
         self._first = first
         self._jobs_beyond_grace = ""
         self._declared = declared
@@ -263,6 +301,8 @@ class Consumer:
         background.start(systemd.beat(self._status.healthy))
         if until_empty:
             background.start(self._stop_when_empty())
+        if self._options.reload:
+            background.start(self._reload_after_saves())
         await self._stop.asked.wait()
         systemd.notify("STOPPING=1")
         self._announcer.announce("stopping")
@@ -274,6 +314,11 @@ class Consumer:
         if not self._stop.at_once.is_set():
             await self._announcer.finish()
         return 1 if self._stop.failed else 0
+
+    async def _reload_after_saves(self) -> None:
+        while True:
+            await self._sources.wait_for_save()
+            self._pools.reload()
 
     def _forward_failure(self, queue: str, failure: LogFailure) -> None:
         if not self._deliveries.queues[queue].declaration.policy.logs_failures:
@@ -288,6 +333,7 @@ class Consumer:
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
         needs a restart: another broker, or options that the gate of a queue cannot take."""
+        self._sources.add(declared.source_folders)
         if self._executors.has_other_broker(declared):
             raise SettingsError("the broker's URL or its secrets file has changed: restart the worker")
         queues = chosen(declared, self._options.queues)
@@ -350,6 +396,8 @@ class Consumer:
                 executor.kill()
         deadline = time.monotonic() + grace
         while self._executors.all and time.monotonic() < deadline and not self._stop.at_once.is_set():
+            if all(executor.workload.is_debugged for executor in self._executors.all):
+                break  # Nobody would answer its prompt.
             await asyncio.sleep(0.01)
             if any(map(self._is_awaited, self._executors.all)):
                 deadline = time.monotonic() + grace

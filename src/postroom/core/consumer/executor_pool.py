@@ -13,6 +13,7 @@ from postroom.base.policy.verdict import FailureKind
 from postroom.core.executor.protocol import (
     CleanedUp,
     ConnectionCount,
+    DebuggerStarted,
     Declared,
     Done,
     Failed,
@@ -287,6 +288,9 @@ class ExecutorPool:
             case NeedsOwnProcess(name):
                 self._separation.isolate(executor, name, self._size)
                 self.replace_now(executor)  # It accepts no more events.
+            case DebuggerStarted():
+                executor.workload.is_debugged = True
+                executor.end()  # The next check starts its successor.
             case ThreadHazard(text):
                 self._log.thread_hazard(text)
             case UsedDatabase(name):

@@ -66,6 +66,7 @@ class Workload:
         self.exclusive: set[str] = set()  # the queues whose events it has had to itself
         self.memory = 0  # its peak usage, in bytes
         self.has_same_broker = True  # Another database would never accept the epoch of a delivery.
+        self.is_debugged = False  # Then its events have no time limit.
         self._on_empty = on_empty
         self._recycling: list[QueueDeclaration] = []
         self._memory_limit: float = math.inf  # the lowest ``recycle_memory`` of the queues
@@ -204,7 +205,7 @@ class Workload:
             if event is not None:
                 queue = self.queues[event.delivery.queue]
                 usual, margin = self._time_limits(queue, event)
-                limit = self.scoreboard.limit(slot, since, usual)
+                limit = None if self.is_debugged else self.scoreboard.limit(slot, since, usual)
                 margin = self.scoreboard.margin(slot, since, margin)
                 busy.append(Busy(queue, slot, event, since, now - since, limit, margin))
         return busy

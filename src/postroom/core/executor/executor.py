@@ -119,7 +119,7 @@ def work(channel: "Channel", declared: Declared, start: Start, log: handler_log.
             announce_and_log("ready")
             channel.inbox = _announcing_shutdown(channel.inbox, stops)
         if serve is not None:
-            _serve(started, serve, channel, log)
+            _serve(started, serve, start, channel, log)
 
 
 def _announcing_shutdown(inbox: Iterator[Any], stops: ExitStack) -> Iterator[Any]:
@@ -138,12 +138,16 @@ def _prepare_fork(channel: "Channel") -> str:
     return fork.obstacle(channel.descriptors)
 
 
-def _serve(started: list[Started], serve: Serve, channel: "Channel", log: handler_log.HandlerLog) -> None:
+def _serve(
+    started: list[Started], serve: Serve, start: Start, channel: "Channel", log: handler_log.HandlerLog
+) -> None:
     if serve.threads != 1:
         share_one_heap()
     handlers = Handlers(started, serve, Scoreboard(channel.scoreboard_fd), channel.send)
     log.running = handlers.running
     handle_signal(SOFT_LIMIT, lambda *_: handlers.interrupt_main_thread())
+    if start.is_development:
+        handlers.debugger.install()
     handlers.start()
     database = current().database
     channel.send(Ready([] if database is None else database.connection_pools()))
@@ -252,6 +256,8 @@ def start_up(start: Start) -> Declared:
         from postroom.core.queues.unimported import warnings_of_unimported  # further executors do not need it
 
         declared.unimported = warnings_of_unimported(start.app)
+    if start.is_development:
+        declared.source_folders = project.source_folders(settings().base_dir)
     return declared
 
 

@@ -1,5 +1,6 @@
 """Converts a handler's exception into the outcome that is sent to the consumer."""
 
+import os
 from collections.abc import Mapping
 from typing import Final
 
@@ -55,6 +56,8 @@ def failure(
     try:
         kind = _kind_of(error)
         info = exception_text.info(error) if kind is FailureKind.FAILED else _reason_of(error)
+        if type(error).__name__ == "BdbQuit" and not os.isatty(0):
+            info = ErrorInfo("bdb.BdbQuit", "the debugger has no terminal: run postroom worker --reload in one")
         rule = rule_for(error, rules)
         after = 0.0
         if isinstance(error, Retry):

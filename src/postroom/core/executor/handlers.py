@@ -17,6 +17,7 @@ from postroom.core.runtime.handler_loop import current_loop
 
 from . import thread_safety
 from .database_server import count_connections
+from .debugger import DebuggerSupport
 from .failure_log import FailureLog
 from .housekeeping import Housekeeping
 from .own_thread import OwnThread, exit_on_error
@@ -81,6 +82,7 @@ class Handlers:
         self._reports: dict[str, OutcomeReport] = {}
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
         self._send = send
+        self.debugger = DebuggerSupport(self._slots, send)
         self._failure_log = FailureLog()
         self._housekeeping = Housekeeping()
         self._is_shutdown = False  # the consumer stops too
@@ -167,8 +169,10 @@ class Handlers:
                 break
             else:
                 self._answer(message)
-        for runner, _ in self._started:
-            runner.stopping.set()
+        # A flow would move to the next executor, whose replay would stop at the same breakpoint.
+        if not self.debugger.was_used:
+            for runner, _ in self._started:
+                runner.stopping.set()
         with suppress(RuntimeError):  # The running events can finish without this thread.
             _start_thread("postroom-stacks", self._answer_while_stopping, inbox)
         self._give_back_unstarted()

@@ -56,7 +56,7 @@ class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
     consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
     ``queues`` are those that the command names, if it names any. ``finds_unimported`` asks for
-    ``Declared.unimported``."""
+    ``Declared.unimported``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers."""
 
     app: str
     flags: dict[str, str]
@@ -68,6 +68,7 @@ class Start(Struct, tag=1, array_like=True):
     queues: list[str] = []
     pool: PoolFlags = PoolFlags()
     finds_unimported: bool = False
+    is_development: bool = False
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -152,6 +153,7 @@ class Declared(Struct, tag=2, array_like=True):
     has_burial_listeners: bool = False
     database: DatabaseKind = DatabaseKind.NONE
     unimported: list[str] = []
+    source_folders: list[str] = []
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
@@ -226,6 +228,10 @@ class ThreadHazard(Struct, tag=34, array_like=True):
     """Up: a warning that the application uses something that is not thread-safe."""
 
     text: str
+
+
+class DebuggerStarted(Struct, tag=43, array_like=True):
+    """Up, at most once: a handler has reached a breakpoint."""
 
 
 class CountConnections(Struct, tag=30, array_like=True):
@@ -445,6 +451,7 @@ Up = (
     | ConnectionCount
     | NeedsOwnProcess
     | ThreadHazard
+    | DebuggerStarted
 )
 
 _encode = msgspec.msgpack.Encoder().encode

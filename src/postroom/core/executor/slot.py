@@ -120,6 +120,9 @@ class Slot:
         """The index of this slot's event in ``Scoreboard.states``, or 0 if the slot has no event."""
         return self._scoreboard.occupant(self._slot)[0]
 
+    def runs_on_this_thread(self) -> bool:
+        return bool(self.place) and self._thread == threading.get_ident()
+
     def vacate(self) -> None:
         self._scoreboard.vacate(self._slot)
 

@@ -1,6 +1,7 @@
 """Identifies the application by its packages, to detect two projects that use the same queues by mistake."""
 
 import sys
+from pathlib import Path
 from types import ModuleType
 from typing import Final
 
@@ -29,6 +30,16 @@ def is_own_package(package: str) -> bool:
     if module is None or package in _IN_EVERY_PROJECT:
         return False
     return package in current().registry.handler_packages() or _is_own(module)
+
+
+def source_folders(base_dir: str) -> list[str]:
+    """Returns ``base_dir`` and the folders of the application's packages and modules."""
+    folders = {base_dir}
+    for name, module in list(sys.modules.items()):
+        if "." not in name and is_own_package(name):
+            file = getattr(module, "__file__", None)
+            folders |= {str(Path(file).parent)} if file else set(module.__path__)
+    return sorted(folders)
 
 
 def _is_own(module: ModuleType) -> bool:

@@ -1,0 +1,61 @@
+"""Notices saved Python files, for ``--reload``."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from importlib.util import cache_from_source, find_spec
+from pathlib import Path
+
+from postroom.errors import PostroomError
+
+log = logging.getLogger("postroom")
+
+
+def require_watchfiles() -> None:
+    if find_spec("watchfiles") is None:
+        raise PostroomError("--reload needs watchfiles: pip install 'postroom[reload]'")
+
+
+class SourceWatcher:
+    """Watches a growing set of folders, and remembers a save until somebody waits for it."""
+
+    def __init__(self) -> None:
+        self._saved = asyncio.Event()
+        self._tasks: dict[Path, asyncio.Task[None]] = {}
+
+    def add(self, folders: Iterable[str]) -> None:
+        for folder in sorted(Path(folder).resolve() for folder in folders):
+            if folder.is_dir() and not any(map(folder.is_relative_to, self._tasks)):
+                self._tasks[folder] = asyncio.create_task(self._watch(folder))
+
+    async def wait_for_save(self) -> None:
+        await self._saved.wait()
+        self._saved.clear()
+
+    def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+
+    async def _watch(self, folder: Path) -> None:
+        try:
+            await watch_sources([str(folder)], self._saved.set)
+        except (OSError, RuntimeError, ExceptionGroup) as error:
+            text = "saved files in %s are not reloaded: %r. Restart the worker with WATCHFILES_FORCE_POLLING=1"
+            log.error(text, folder, error)
+
+
+async def watch_sources(folders: list[str], changed: Callable[[], None]) -> None:
+    """Calls ``changed`` when Python files below the folders were saved, created or deleted, after deleting their
+    bytecode. Changes within 50 ms cause one call."""
+    import watchfiles
+
+    async for changes in watchfiles.awatch(
+        *folders, watch_filter=watchfiles.PythonFilter(), debounce=200, step=50, ignore_permission_denied=True
+    ):
+        for _, path in changes:
+            # Python compares only size and second of a source with its compiled file. So it would miss a second save
+            # within one second.
+            with suppress(OSError):
+                Path(cache_from_source(path)).unlink()
+        changed()
