@@ -46,7 +46,7 @@ def warnings_of_unimported(app: str) -> list[str]:
 def _project_modules(packages: set[str]) -> Iterator[Module]:
     """Yields the modules of these top-level packages, and of the packages and modules in the same folders."""
     sources = Sources()
-    folders = set()
+    folders: set[str] = set()
     for root in _roots(sources, packages):
         paths = root.folders or [root.file]
         folders.update(str(Path(path).parent) for path in paths if not is_library(path))
