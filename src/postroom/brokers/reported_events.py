@@ -1,12 +1,13 @@
 """Learns from the consumers which events are unfinished, for a broker that cannot look events up."""
 
+from collections.abc import Mapping
 from typing import Final
 
 from postroom.base.policy.overlap import RunState, Unfinished
 from postroom.base.policy.report import ConsumerReport, complete
 
 from .base import Broker
-from .interface.inspection import MissingQueue
+from .interface.inspection import Figures, MissingQueue
 from .questions import ANSWER_TIMEOUT, WANTS_IDS, Answer
 
 STOPPING_TIMEOUT: Final = 0.3
@@ -20,9 +21,23 @@ def reported_unfinished(broker: Broker, queue: str) -> Unfinished:
         figures = broker.figures(queue)
     except MissingQueue:
         return Unfinished()
-    if figures.ready and (figures.paused or not figures.consumers):
+    return all_reported_unfinished(broker, {queue: figures})[queue]
+
+
+def all_reported_unfinished(broker: Broker, figures: Mapping[str, Figures]) -> dict[str, Unfinished]:
+    """Returns the same for all queues that have these ``figures``, with one question to their consumers."""
+    consumers = {queue: counts.consumers for queue, counts in figures.items() if not _is_halted(counts)}
+    reports = _ask(broker, consumers) if consumers else {}
+    return {queue: _unfinished(queue, counts, reports.get(queue, [])) for queue, counts in figures.items()}
+
+
+def _is_halted(figures: Figures) -> bool:
+    return figures.ready > 0 and (figures.paused or not figures.consumers)
+
+
+def _unfinished(queue: str, figures: Figures, reports: list[ConsumerReport]) -> Unfinished:
+    if _is_halted(figures):
         return Unfinished(others=RunState.UNFINISHED)  # Any event may be among them, and no new one could run.
-    reports = _ask(broker, queue, figures.consumers)
     ids = {running.event for report in reports for running in report.running}
     ids.update(event_id for report in reports for event_id in report.unfinished or ())
     is_known = not figures.ready and _have_all_answered(reports, queue, figures.consumers)
@@ -31,22 +46,27 @@ def reported_unfinished(broker: Broker, queue: str) -> Unfinished:
     return Unfinished(frozenset(ids), RunState.UNKNOWN)
 
 
-def _ask(broker: Broker, queue: str, consumers: int) -> list[ConsumerReport]:
-    reports: list[ConsumerReport] = []
+def _ask(broker: Broker, consumers: Mapping[str, int]) -> dict[str, list[ConsumerReport]]:
+    reports: dict[str, list[ConsumerReport]] = {queue: [] for queue in consumers}
+
+    def incomplete() -> list[str]:
+        return [queue for queue, count in consumers.items() if not _have_all_answered(reports[queue], queue, count)]
 
     def collect(_: str, answer: Answer) -> bool:
-        if isinstance(answer, list):
-            reports.extend(report for report in answer if report.queue == queue)
+        for report in answer if isinstance(answer, list) else []:
+            if report.queue in reports:
+                reports[report.queue].append(report)
         return False
 
     def collect_until_complete(consumer: str, answer: Answer) -> bool:
         collect(consumer, answer)
-        return _have_all_answered(reports, queue, consumers)
+        return not incomplete()
 
-    broker.ask([WANTS_IDS, queue], STOPPING_TIMEOUT, collect)
-    if not _have_all_answered(reports, queue, consumers):
-        reports[:] = [report for report in reports if report.stopping]  # The others answer again.
-        broker.ask([WANTS_IDS, queue], ANSWER_TIMEOUT, collect_until_complete)
+    broker.ask([WANTS_IDS, *consumers], STOPPING_TIMEOUT, collect)
+    if queues := incomplete():
+        for queue in queues:
+            reports[queue] = [report for report in reports[queue] if report.stopping]  # The others answer again.
+        broker.ask([WANTS_IDS, *queues], ANSWER_TIMEOUT, collect_until_complete)
     return reports
 
 

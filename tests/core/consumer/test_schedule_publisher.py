@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -143,3 +144,24 @@ def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
         return broker.reads - before
 
     assert asyncio.run(wait_beside_a_frequent_schedule()) == 0
+
+
+class SlowToStart(MemoryBroker):
+    """Needs half a second to create a stream."""
+
+    created: datetime | None = None
+
+    def newest(self, stream: str) -> Any:
+        if self.created is None:
+            time.sleep(0.5)
+            self.created = datetime.now(UTC)
+        return super().newest(stream)
+
+
+@pytest.mark.medium
+def test_a_time_that_passes_while_the_stream_is_created_is_published() -> None:
+    broker = SlowToStart("memory://slow-to-start")
+    asyncio.run(_publish_with(broker, Schedule(seconds=0.2, missed="all")))
+    first = json.loads(broker.peek("report", 1)[0].body)
+    assert broker.created is not None
+    assert datetime.fromisoformat(first["due"]) < broker.created

@@ -1,7 +1,7 @@
 """How commands, checks and the dashboard read queues without changing them."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec import Struct
@@ -76,10 +76,21 @@ class Inspection(DeadLetters):
     def queues(self) -> list[str]:
         """Returns the names of all queues except dead-letter queues, or nothing if the broker cannot list them."""
 
+    def queues_in_use(self, names: Sequence[str]) -> list[str]:
+        """Returns those of these queues that exist. One that nobody has published to may be left out. This is cheap
+        enough to poll for queues that are not expected to exist. Raises BrokerError."""
+        return sorted(set(names).intersection(self.queues()))
+
     @abstractmethod
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns the metrics of several queues over one connection, with an error for each queue that has none. They
         may be up to ``age`` seconds old. Raises BrokerError if the broker is unavailable."""
+
+    def all_unfinished(
+        self, event_ids: Mapping[str, Sequence[str]], figures: Mapping[str, Figures]
+    ) -> dict[str, Unfinished]:
+        """Returns ``unfinished`` for the events of several queues, whose ``figures`` the caller has just read."""
+        return {queue: self.unfinished(queue, ids) for queue, ids in event_ids.items()}
 
     def consumer_counts(self, queues: Sequence[str]) -> dict[str, int]:
         """Returns the number of consumers of each queue that can be counted. Raises BrokerError."""

@@ -5,6 +5,7 @@
 - Publishing: ``publisher`` passes messages from any thread to ``sender``. ``requests`` also waits for replies.
 - Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
+- ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.
 - ``adopted`` has what is different on a queue that another program has declared.
 - ``delays`` has the delay queues, and ``unroutable`` recovers delayed events whose queue was missing.
 - ``due_times`` keeps delayed events from running early.

@@ -4,14 +4,14 @@ import asyncio
 import logging
 import socket
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from postroom.base.policy.overlap import Unfinished
 from postroom.base.url import masked
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import CANCELLED, Entry, PageCallback, StreamReader
@@ -20,11 +20,12 @@ from postroom.brokers.interface.administration import DeletedCallback, MoveCallb
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import AnswerCallback, Cancelling, Question
-from postroom.brokers.reported_events import reported_unfinished
+from postroom.brokers.reported_events import all_reported_unfinished, reported_unfinished
 from postroom.brokers.session import Listener, Session
 from postroom.errors import BrokerError, PublishError
 
 from . import (
+    absences,
     address,
     cancelled,
     control,
@@ -38,7 +39,7 @@ from . import (
     topology,
     unroutable,
 )
-from .amqp.connection import Connection
+from .amqp.connection import Connection, Resource
 from .connecting import CannotConnect, NodeCheck, connect
 from .control_thread import ControlThread
 from .publisher import Publisher
@@ -62,6 +63,9 @@ SAMPLE_INTERVAL = 5.0
 
 MANAGEMENT_RETRY_DELAY = 30.0
 """Seconds before the management API is tried again after a failure."""
+
+LOOKUP_RETRY_DELAY = 30.0
+"""Seconds before the workers are asked again what is missing, after that has failed."""
 
 CANCEL_TIMEOUT = 5.0
 """Seconds to wait for the publisher confirm of an entry in the stream of cancelled events."""
@@ -105,6 +109,7 @@ class RabbitMQBroker(Broker):
         """The forms of the queues that were adopted. They outlast connections: see ``topology.declare_queue``."""
         self._management: Management | None = None
         self._ask_management_after = 0.0  # by the monotonic clock
+        self._look_up_after = 0.0  # likewise
         self._unchecked_hazards: list[str] = []
         self._management_failed = ""  # the last logged error; empty once the API answers again
         if management is not None:
@@ -141,6 +146,11 @@ class RabbitMQBroker(Broker):
     def queues(self) -> list[str]:
         return self._ask_management(lambda management: management.queues()) or []
 
+    def queues_in_use(self, names: Sequence[str]) -> list[str]:
+        if listed := self.queues():
+            return sorted(set(names).intersection(listed))
+        return self._inspect(names, control.existing, names, may_assume=set(names).__contains__)
+
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns each queue's metrics, or its error. They come from the management API's samples if ``age`` allows 5
         seconds, and otherwise over AMQP. Only the samples have ``in_hand`` and ``rate``."""
@@ -152,7 +162,7 @@ class RabbitMQBroker(Broker):
                 if (known := control.sampled(samples, queue, queue in paused)) is not None:
                     answers[queue] = known
         if left := [queue for queue in queues if queue not in answers]:
-            answers |= self._request(control.all_figures, left, self._declared)
+            answers |= self._inspect(left, control.all_figures, left, self._declared)
         for queue, figures in answers.items():
             if queue in samples and isinstance(figures, Figures):
                 answers[queue] = control.with_activity(figures, samples, queue)
@@ -169,7 +179,7 @@ class RabbitMQBroker(Broker):
     def delayed(self, age: float = 0.0) -> int:
         if age >= SAMPLE_INTERVAL and (samples := self._ask_management(lambda management: management.samples())):
             return sum(sample.total for name, sample in samples.items() if name.startswith(delays.LADDER))
-        return self._request(delays.count)
+        return self._inspect([delays.LADDER], delays.count)
 
     def without_queue(self) -> dict[str, int]:
         return self._request(delayed_events.without_queue, self._reader)
@@ -184,6 +194,11 @@ class RabbitMQBroker(Broker):
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
         return reported_unfinished(self, queue)
+
+    def all_unfinished(
+        self, event_ids: Mapping[str, Sequence[str]], figures: Mapping[str, Figures]
+    ) -> dict[str, Unfinished]:
+        return all_reported_unfinished(self, {queue: figures[queue] for queue in event_ids})
 
     def find(self, queue: str, event_id: str) -> Browsed | None:
         """Returns an event if it is delayed or a dead letter, else None. Ready events are not searched."""
@@ -225,7 +240,8 @@ class RabbitMQBroker(Broker):
         """Deletes the events that ``which`` selects among the delayed ones and the ready ones that ``browse`` shows,
         and returns their number. Unlike ``cancel``, it knows that they have not run meanwhile."""
         which = _reporting(which, on_deleted)
-        delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if self.delayed() else 0
+        has_delayed = self._request(delays.count) > 0
+        delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if has_delayed else 0
         return delayed + self._request(ready_events.delete_ready, self._reader, queue, which)
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
@@ -269,7 +285,10 @@ class RabbitMQBroker(Broker):
         from . import diagnose, policies
 
         unchecked: list[str] = []
-        found = [*(self._ask_management(policies.hazards) or []), *self._request(diagnose.hazards, unchecked)]
+        found = [
+            *(self._ask_management(policies.hazards) or []),
+            *self._inspect([delays.LADDER], diagnose.hazards, unchecked),
+        ]
         self._unchecked_hazards = unchecked
         return found
 
@@ -317,6 +336,37 @@ class RabbitMQBroker(Broker):
                 return await work(connection, *arguments)
 
         return self._control.run(with_connection)
+
+    def _inspect(
+        self,
+        queues: Sequence[str],
+        work: Callable[[Connection, *Ts], Awaitable[T]],
+        *arguments: *Ts,
+        may_assume: Callable[[str], bool] = absences.is_optional,
+    ) -> T:
+        """Like ``_request``, but does not ask RabbitMQ for the parts of ``queues`` that a worker knows to be missing.
+        ``may_assume`` selects those parts by their names."""
+        lookup = absences.Lookup(new_id(), list(queues))
+
+        async def look_up(connection: Connection) -> set[Resource] | None:
+            try:
+                return await absences.look_up(connection, lookup)
+            except BrokerError:
+                self._look_up_after = time.monotonic() + LOOKUP_RETRY_DELAY
+                return None
+
+        missing = self._request(look_up) if time.monotonic() >= self._look_up_after else None
+        if missing is None:
+            return self._request(work, *arguments)
+
+        async def work_quietly(connection: Connection) -> T:
+            connection.assumed_missing = {(kind, name) for kind, name in missing if may_assume(name)}
+            result = await work(connection, *arguments)
+            found = [(kind, name) for kind, name in connection.found_missing if may_assume(name)]
+            await absences.report(connection, lookup, found)
+            return result
+
+        return self._request(work_quietly)
 
     async def _connect(self, role: str, check_node: NodeCheck | None = None) -> Connection:
         for password in address.passwords(self._url, self._secrets):

@@ -16,7 +16,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
-from . import dead_letters, delays, notices, readers, starts, suspects, topology
+from . import absences, dead_letters, delays, notices, readers, starts, suspects, topology
 from .amqp.connection import Connection, NotPermitted
 from .browse import Seen, visit
 from .cancelled import CancelledEvents
@@ -41,12 +41,14 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
         await delays.declare_ladder(connection)
         await topology.declare_probes(connection)
         await suspects.declare(connection)
+        await absences.announce(connection, map(delays.rung, range(delays.RUNGS)))
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)
     if records_starts(queue):
         await starts.declare(connection, queue)
     if keys:
         await topology.declare_shards(connection, queue)
+        await absences.announce(connection, [topology.members(queue)])
     else:
         await topology.declare_urgent(connection, queue)
     await topology.main_queue(queue).exists(connection)  # fails for an account that has no permissions here
@@ -92,6 +94,16 @@ async def consumers(connection: Connection, queues: Sequence[str]) -> dict[str, 
         with suppress(NotPermitted):
             if (counts := await channel.counts(queue)) is not None:
                 found[queue] = counts[1]
+    return found
+
+
+async def existing(connection: Connection, queues: Sequence[str]) -> list[str]:
+    """Returns those of the queues that exist and may be counted."""
+    found = []
+    for queue in queues:
+        with suppress(NotPermitted):
+            if await connection.find("queue", queue) is not None:
+                found.append(queue)
     return found
 
 

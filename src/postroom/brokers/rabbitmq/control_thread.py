@@ -38,6 +38,9 @@ class ConnectionPool:
         connection = await self._take_idle(check_node) or await self._connect("control", check_node)
         try:
             yield connection
+        except BrokerError:
+            connection.readable_streams.clear()  # A replica may have moved.
+            raise
         finally:
             try:
                 await connection.reset()
@@ -49,8 +52,10 @@ class ConnectionPool:
     async def _take_idle(self, check_node: NodeCheck | None) -> Connection | None:
         while self._idle:
             connection, _ = self._idle.popitem()
+            if connection.blocked:
+                connection.abort("RabbitMQ has an alarm")
             with suppress(BrokerError):
-                await (await connection.channel()).close()  # The broker may have gone away unnoticed.
+                await connection.put_back(await connection.channel())  # The broker may have gone away unnoticed.
                 if check_node is not None:
                     await check_node(connection)
                 return connection

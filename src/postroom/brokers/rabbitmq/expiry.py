@@ -102,7 +102,10 @@ async def deleted_rung(connection: Connection) -> str | None:
             continue
         with suppress(NotPermitted):
             has_existed = await connection.find("exchange", delays.rung(level + 1)) is not None
-            if has_existed and not await rung.exists(connection):  # another process may have just declared both
+            if not has_existed:
+                break
+            connection.assumed_missing.clear()
+            if not await rung.exists(connection):  # another process may have just declared both
                 return rung.name
         break
     return None

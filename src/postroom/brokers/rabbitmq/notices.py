@@ -15,12 +15,12 @@ from postroom.base.wire import headers as h
 from postroom.brokers.questions import Answer, AnswerCallback, Cancel, Question, event_question
 from postroom.errors import BrokerError
 
-from . import messages, topology
+from . import absences, messages, topology
 from .amqp.connection import Channel, ChannelClosed, Connection, NotFound, NotPermitted
 from .amqp.frames import Delivered
 from .browse import Browser
 from .declaring import exchange, flush
-from .requests import REPLIES
+from .topology import REPLIES
 
 BLOCKED_CHECK_INTERVAL: Final = 0.05  # seconds between checks whether RabbitMQ has blocked the connection
 WHEN_IT_ARRIVES: Final = ""
@@ -108,20 +108,35 @@ def _publish(channel: Channel, question: Question, kind: str, **properties: str)
     channel.publish(topology.CONTROL, "", body, content_type="application/json", type=kind, **properties)
 
 
-async def listen(connection: Connection, on_notice: Callable[[Notice, str], None]) -> None:
-    """Subscribes to notices. Calls ``on_notice`` with each notice and its reply address, which may be empty."""
+async def listen(
+    connection: Connection, on_notice: Callable[[Notice, str], None], on_absences: Callable[[bytes, str], None]
+) -> bool:
+    """Subscribes to notices and to the messages of ``absences``. The callbacks also get the reply address, which may
+    be empty. Returns False if this account may get only the notices."""
     await topology.declare_control(connection)
     channel = await connection.channel()
     mine = await channel.call("queue_declare", queue="", exclusive=True, auto_delete=True)
     await channel.call("queue_bind", queue=mine.queue, exchange=topology.CONTROL)
 
     def on_messages(delivered: list[Delivered]) -> None:
-        for _, properties, body, _, _ in delivered:
-            on_notice(_notice_of(body), h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO))
+        for _, properties, body, key, _ in delivered:
+            address = h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO)
+            if key == absences.ROUTING_KEY.encode():
+                on_absences(body, address)
+            else:
+                on_notice(_notice_of(body), address)
 
     channel.on_messages = on_messages
     channel.on_closed = lambda reason: connection.abort(str(reason))
     await channel.call("basic_consume", queue=mine.queue, no_ack=True, exclusive=True)
+    try:
+        async with await connection.channel() as binding:
+            await binding.call(
+                "queue_bind", queue=mine.queue, exchange=topology.EXCHANGE, routing_key=absences.ROUTING_KEY
+            )
+    except NotPermitted:
+        return False
+    return True
 
 
 def _notice_of(body: bytes) -> Notice:

@@ -15,7 +15,7 @@ from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
-from . import delays, messages, topology
+from . import absences, delays, messages, topology
 from .amqp.connection import Channel, ChannelClosed, Connection
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import backoffs, log
@@ -130,6 +130,7 @@ class Republisher:
                 confirms = self._channels[queue] = await ConfirmChannel.on(connection)
             if rungs > self._rungs:
                 await delays.declare_ladder(connection, rungs)
+                await absences.announce(connection, map(delays.rung, range(rungs)))
                 self._rungs = rungs
             return confirms
 

@@ -8,7 +8,6 @@ published again, because they may already have run.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -22,8 +21,7 @@ from .amqp.frames import Delivered
 from .confirms import ConfirmChannel
 from .publisher import Publisher
 from .sender import UNSENT, Call, Item, Part, Sender
-
-REPLIES: Final = "amq.rabbitmq.reply-to"
+from .topology import REPLIES
 
 
 class Requests(Publisher):

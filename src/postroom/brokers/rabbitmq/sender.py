@@ -16,9 +16,10 @@ from msgspec import Struct
 
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.threads import Gate, new_lock
+from postroom.base.wire.stream import is_stream
 from postroom.errors import BrokerError, SettingsError
 
-from . import delays, topology, unroutable
+from . import absences, delays, topology, unroutable
 from .amqp.connection import Connection
 from .confirms import ConfirmChannel, Outgoing, PublishResult
 from .connecting import CannotConnect, backoffs, log
@@ -369,6 +370,7 @@ class Sender:
             raise BrokerError(
                 f"RabbitMQ has not confirmed {channel.orphans} earlier jobs: the queue may have no leader"
             )
+        known_urgent = len(queue.urgent)
         if not queue.declared:
             await topology.declare_queue(connection, calls[0].queue)
             if any(call.keys for call in calls):
@@ -382,6 +384,9 @@ class Sender:
         if channel is None or not channel.open:
             self._make_room(connection)
             channel = await self._new_channel(connection)
+        has_declared = not queue.declared or len(queue.urgent) > known_urgent or rungs > self._rungs
+        if has_declared and not is_stream(calls[0].queue):
+            await absences.announce(connection, _queues_used(calls, rungs))
         if connection is self._connection:
             queue.channel, queue.declared = channel, True
             self._rungs = max(self._rungs, rungs)
@@ -503,3 +508,15 @@ class Sender:
                 f"RabbitMQ did not confirm {channel.orphans} jobs of {call.queue!r}: it may have no leader"
             )
         self.write()
+
+
+def _queues_used(calls: list[Call], rungs: int) -> set[str]:
+    """Returns the RabbitMQ queues by which other programs find the events of these calls to one queue."""
+    queue = calls[0].queue
+    names = {queue, *map(delays.rung, range(rungs))}
+    for call in calls:
+        if call.keys:
+            names.add(topology.members(queue))
+        if call.urgent:
+            names.update(map(topology.urgent, [queue, *call.urgent]))
+    return names

@@ -21,7 +21,7 @@ from postroom.brokers.questions import Cancel, Cancelling
 from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener, Session
 from postroom.errors import BrokerError, SettingsError
 
-from . import expiry, messages, notices, topology, unroutable
+from . import absences, expiry, messages, notices, topology, unroutable
 from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitted
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
@@ -35,11 +35,12 @@ from .starts import StartNotes
 from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, Subscription, Tag, in_hand_limit
 from .suspects import SuspectNotes
 
-POLL_INTERVAL: Final = 60.0  # pauses are also polled, because a notice can be lost
+POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is not known to be missing
 LEFTOVER_PREFETCH: Final = 8  # for each shard left over from when the queue had keys
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
 COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not end the others
 MAX_SUBSCRIBING: Final = 8  # queues that are declared and subscribed to at the same time
+MAX_SUBSCRIBING_KEYED: Final = 32  # the same for queues with keys and their shards
 
 
 class RabbitMQSession(Session):
@@ -60,6 +61,8 @@ class RabbitMQSession(Session):
         self._connection: Connection | None = None
         self._extra = ExtraConnections(name, connect, self._on_extra_lost)
         self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
+        self._subscribing_keyed = asyncio.Semaphore(MAX_SUBSCRIBING_KEYED)
+        self._absences = absences.Absences()
         self._counting: Channel | None = None
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
         self._subscriptions: dict[str, Subscription] = {}  # by the queue's name in RabbitMQ
@@ -105,7 +108,8 @@ class RabbitMQSession(Session):
         connection = await self._connect(self.name)
         try:
             await topology.declare_exchanges(connection)
-            await notices.listen(connection, self._on_notice)
+            self._absences = absences.Absences()
+            self._absences.is_listening = await notices.listen(connection, self._on_notice, self._on_absences)
             try:
                 await self._cancelled.read()
             except NotPermitted as error:
@@ -268,7 +272,7 @@ class RabbitMQSession(Session):
     async def _count_return(self, delivery: Delivery) -> None:
         headers = {**delivery.message.headers, messages.RETURNED: True}
         try:
-            await self._replace(delivery, headers, self._target(delivery, headers), 0.0)
+            await self._replace(delivery, headers, await self._target(delivery, headers), 0.0)
         except (Refused, ValueError):  # it runs uncounted, which is better than not at all
             if delivery.tag.subscription.holds(delivery.tag):
                 self.arrived([delivery])
@@ -302,13 +306,16 @@ class RabbitMQSession(Session):
         """Replaces the event by a copy with these headers, due in ``delay`` seconds. Returns False if the delivery
         became invalid first. If the queue is full, the copy is delayed briefly. Raises Refused if the delay queues
         are full."""
-        return await self._replace(delivery, headers, self._target(delivery, headers), delay)
+        return await self._replace(delivery, headers, await self._target(delivery, headers), delay)
 
-    def _target(self, delivery: Delivery, headers: Headers) -> str:
+    async def _target(self, delivery: Delivery, headers: Headers) -> str:
         """Returns the RabbitMQ queue for a copy of this event: its main queue or shard, or the urgent queue of
         either. It is always one that the delay queues can route to."""
         share = self._shares.get(delivery.queue)
-        sharded = share is not None and share.gets_delayed
+        sharded = False
+        if share is not None:
+            async with share.declaring:
+                sharded = share.gets_delayed
         target = topology.target(delivery.queue, headers) if sharded else delivery.queue
         source = delivery.tag.subscription
         urgent = h.urgent(headers) and source.has_urgent and source.queue == target
@@ -321,7 +328,9 @@ class RabbitMQSession(Session):
             if delay > 0:
                 raise
         # The queue is full, and only its consumers can make room. So the copy waits in a delay queue, not in hand.
-        return await self._republisher.replace(delivery, headers, self._target(delivery, headers), FULL_QUEUE_DELAY)
+        return await self._republisher.replace(
+            delivery, headers, await self._target(delivery, headers), FULL_QUEUE_DELAY
+        )
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         """Replaces the event by a dead letter with these headers, whose long texts are truncated to fit, and returns
@@ -402,7 +411,7 @@ class RabbitMQSession(Session):
                 await self._probe(subscription.unresponsive)
                 subscription.unresponsive = ""
             # A subscription that works does not wait for those that begin.
-            async with self._subscribing if subscription.channel is None else nullcontext():
+            async with self._turns_of(subscription) if subscription.channel is None else nullcontext():
                 if not connection.alive:
                     raise BrokerError(f"the connection to RabbitMQ is gone: {connection.lost.result()}")
                 subscription_connection = await self._extra.for_subscription(subscription.position, connection)
@@ -425,6 +434,10 @@ class RabbitMQSession(Session):
                 self.taken_back(subscription, channel, str(error))
             else:
                 self._try_later(subscription)
+
+    def _turns_of(self, subscription: Subscription) -> asyncio.Semaphore:
+        """A queue with keys starts in three steps, and must not wait behind all other queues for each of them."""
+        return self._subscribing_keyed if subscription.events_of in self._shares else self._subscribing
 
     async def _probe(self, queue: str) -> None:
         """Raises BrokerError if the queue exists and cannot be consumed. It uses a separate connection, because
@@ -507,11 +520,11 @@ class RabbitMQSession(Session):
                 try:
                     if share is None:
                         async with self._subscribing:
-                            had_keys = await topology.may_use(connection, topology.members(main.queue))
+                            had_keys = await self.may_use(connection, topology.members(main.queue))
                         if not had_keys or main.queue in self._shares:
                             return
                         share = self._new_share(main, LEFTOVER_PREFETCH)
-                    async with self._subscribing if share.must_join else nullcontext():
+                    async with self._turns_of(main) if share.must_join else nullcontext():
                         await share.rebalance(connection)
                 except BrokerError as error:
                     self._warn_once(f"the shards of {main.queue!r} cannot be shared out: {error}")
@@ -548,6 +561,7 @@ class RabbitMQSession(Session):
         question to the listener and sends the answer to ``address``. Remembers an event that is cancelled in
         advance."""
         if isinstance(notice, str):
+            self._absences.forget(absences.owner(notice))
             if notice in self._subscriptions:
                 self.realign(self._subscriptions[notice], fresh=True)
             return
@@ -561,6 +575,25 @@ class RabbitMQSession(Session):
             reply = Reply({}, msgspec.json.encode(answer))
             self._background.start(self._republisher.reply(address, "", reply, "a question to workers"))
 
+    def _on_absences(self, body: bytes, address: str) -> None:
+        answer = self._absences.receive(body)
+        if answer is not None and address:
+            self._background.start(self._republisher.reply(address, "", Reply({}, answer), "a lookup"))
+
+    async def may_use(self, connection: Connection, name: str) -> bool:
+        """Returns whether this optional RabbitMQ queue exists and is accessible."""
+        find = partial(topology.may_use, connection, name)
+        return await self._absences.unless_missing(("queue", name), connection, find)
+
+    def announce(self, name: str) -> None:
+        """Tells all workers that this RabbitMQ queue exists. The consuming connection must never publish."""
+
+        async def send() -> None:
+            with suppress(BrokerError, SettingsError):
+                await absences.announce(await self._republisher.connection(), [name])
+
+        self._background.start(send())
+
     async def _poll_pauses(self) -> None:
         while True:
             await asyncio.sleep(POLL_INTERVAL)
@@ -573,9 +606,10 @@ class RabbitMQSession(Session):
             for each in (subscription, *self._shards(subscription.queue)):
                 each.look_for_urgent()
             before = subscription.paused
-            paused = await notices.is_paused(connection, subscription.queue)
+            marker = topology.marker(subscription.queue)
+            is_paused = partial(notices.is_paused, connection, subscription.queue)
+            paused = await self._absences.unless_missing(("exchange", marker), connection, is_paused)
             if paused is None:
-                marker = topology.marker(subscription.queue)
                 self._warn_once(
                     f"this account may not read {marker!r}, so its queue's jobs run even while it is paused"
                 )

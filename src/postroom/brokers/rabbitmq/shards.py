@@ -17,13 +17,14 @@ import asyncio
 import math
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
 from . import delays, topology
-from .amqp.connection import Channel, Connection
+from .amqp.connection import Channel, Connection, NotPermitted
 from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
@@ -34,7 +35,7 @@ SHARD_PREFETCH: Final = 256
 
 REBALANCE_INTERVAL: Final = 1.0  # seconds, on average
 DRAIN_INTERVAL: Final = 0.02  # seconds between checks whether a shard's running events have ended
-MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one rebalancing
+MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one rebalancing, unless more are wanted
 TAKEOVER_DELAY: Final = 3.0
 """Seconds for which a session holds back a shard's events if another consumer had some of them in hand. That consumer
 may have lost its connection, and needs this time to stop them."""
@@ -214,6 +215,7 @@ class Share:
         self._membership: Channel | None = None
         self.unresponsive = False  # the members queue has not answered, so the session does not join
         self.gets_delayed = False  # the delay queues can route directly to the shards
+        self.declaring = asyncio.Lock()  # held while events may arrive although ``gets_delayed`` is not known yet
 
     @property
     def joined(self) -> bool:
@@ -256,21 +258,42 @@ class Share:
         """Takes up to ``limit`` unconsumed shards, and returns how many. RabbitMQ counts only active consumers."""
         free = [shard for shard in self.shards if shard.idle]
         taken = 0
-        for shard in random.sample(free, min(len(free), MAX_SHARDS_CHECKED)):
+        for shard in random.sample(free, min(len(free), max(limit, MAX_SHARDS_CHECKED))):
             if taken == limit:
                 break
             _, consumers = await self._session.count(connection, shard.queue)
             if not consumers and self._main.wanted is not None:
                 taken += 1
-                shard.paused = self._main.paused
-                shard.wanted = self._prefetch
-                self._session.realign(shard)
+                self._take(shard)
         return taken
 
+    def _take(self, shard: Shard) -> None:
+        shard.paused = self._main.paused
+        shard.wanted = self._prefetch
+        self._session.realign(shard)
+
+    async def _take_up_backlog(self, connection: Connection) -> None:
+        """Takes the shards whose events wait while no session has joined, as after a restart. They need not wait
+        until all shards are declared again."""
+        with suppress(NotPermitted):
+            members = await connection.counts(topology.members(self._main.queue))
+            if members is None or members[1]:
+                return
+            async with await connection.channel() as channel:
+                for shard in self.shards:
+                    if (counts := await channel.counts(shard.queue)) is None:
+                        return
+                    ready, consumers = counts
+                    if ready and not consumers and shard.idle and self._main.wanted is not None:
+                        self._take(shard)
+
     async def _join(self, connection: Connection) -> None:
-        self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
-        self._membership = await connection.channel()
         members = topology.members(self._main.queue)
+        async with self.declaring:
+            await self._take_up_backlog(connection)
+            self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
+        self._session.announce(members)
+        self._membership = await connection.channel()
         try:
             await self._membership.call("basic_consume", queue=members, consumer_tag=self._session.name)
         except BrokerError as error:

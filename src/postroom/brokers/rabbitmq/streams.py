@@ -35,14 +35,24 @@ def has_replica(stream: str) -> NodeCheck:
     """Returns a check for ``connect`` that accepts nodes that serve the stream, or all if it does not exist."""
 
     async def ask(connection: Connection) -> None:
+        if stream in connection.readable_streams:
+            return
         with suppress(NotFound):
             await (await Browser.on(connection, stream, 1, "next")).channel.close()
+            connection.readable_streams.add(stream)
 
     return ask
 
 
 async def newest(connection: Connection, stream: str) -> Entry:
-    """Declares the stream and returns its ``last`` entry. Raises BrokerError."""
+    """Returns the stream's ``last`` entry. Declares the stream if it has none. Raises BrokerError."""
+    if stream in connection.readable_streams:
+        with suppress(NotFound):
+            browser = await Browser.on(connection, stream, 1, "last")
+            taken = await browser.page(timeout=EMPTY_TIMEOUT)
+            await browser.channel.close()
+            if taken:
+                return _entry(taken[0])
     await topology.declare_stream(connection, stream)
     return await last(connection, stream)
 

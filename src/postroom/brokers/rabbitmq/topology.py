@@ -26,6 +26,7 @@ from .declaring import queue as declared
 
 EXCHANGE: Final = "postroom"
 CONTROL: Final = "postroom.control"
+REPLIES: Final = "amq.rabbitmq.reply-to"
 MAX_NAME_SIZE: Final = 150  # bytes; a routing key has 255, and a delayed event's begins with 50 of its own
 
 SHARDS: Final = 16
@@ -243,7 +244,7 @@ async def declare_urgent(connection: Connection, target: str) -> bool:
 
 
 async def notify(connection: Connection, queue: str) -> None:
-    """Tells the queue's consumers to check for a pause and for urgent queues. They also poll every minute."""
+    """Tells the queue's consumers to check for a pause and for urgent queues."""
     with suppress(ChannelClosed):  # there was never a consumer, or this account may not write to it
         async with await connection.channel() as channel:
             channel.publish(CONTROL, "", queue.encode(), content_type="text/plain", type="pause")

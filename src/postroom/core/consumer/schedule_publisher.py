@@ -39,6 +39,7 @@ from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError, PublishError
 
+from .previous_runs import PreviousRuns
 from .shared_log import SharedLog
 from .wall_clock import WallClock
 
@@ -130,9 +131,10 @@ class Agreement:
 class Timetable:
     """What the schedules of a consumer share: one timer, and a limit on how many of them use the broker."""
 
-    def __init__(self) -> None:
+    def __init__(self, broker: Broker) -> None:
         self.clock = WallClock()
         self.turns = asyncio.Semaphore(MAX_CONCURRENT)
+        self.previous_runs = PreviousRuns(broker, self.turns)
 
 
 class ScheduledQueue:
@@ -153,7 +155,7 @@ class ScheduledQueue:
         self.headers: Headers = {}
         """The headers of its events."""
         self._is_blocked = is_blocked
-        self._timetable = timetable or Timetable()
+        self._timetable = timetable or Timetable(broker)
         self._tick_waits = False  # a tick was published since the queue was last found to have room
         self._awaits_delayed = False  # the previous run is unfinished, although the queue is idle
         self._may_pile_up = False  # at the latest check, no run had to wait for the previous one
@@ -165,6 +167,7 @@ class ScheduledQueue:
         self._log = SharedLog(broker, stream_of(queue), Record)
         self._agreement = Agreement(self._name, True)
         self._began = _now()
+        self._has_begun = False
         self._own = ""  # our latest claim
         self._failed = ""  # why the broker could not be used, as last logged
         self._rivals: set[str] = set()  # the schedules that other consumers have for this queue, as logged
@@ -197,14 +200,18 @@ class ScheduledQueue:
         return self._tick_waits or self._awaits_delayed or self._schedule.after(covered) > self._began
 
     async def _begin(self) -> None:
-        """Replays the latest records. If the schedule is new, or replaces another, records that it begins now."""
+        """Replays the latest records. If the schedule is new, or replaces another, records its beginning.
+        That is the consumer's start, however long the broker takes to create the stream."""
         records = await self._log.open()
         done = any(record.kind is Kind.DONE and record.schedule == self._name for _, record in records)
         self._agreement = Agreement(self._name, whole=not done)
         for id, record in records:
             self._agreement.add(id, record)
         if self._agreement.covered is None or self._agreement.replaced:
-            await self._append(Record(Kind.BEGIN, self._name, _now()))
+            earliest = _now() if self._has_begun else self._began
+            beginning = max([earliest, *(record.due for _, record in records)])
+            await self._append(Record(Kind.BEGIN, self._name, min(beginning, _now())))
+        self._has_begun = True
 
     async def _turn(self) -> None:
         """Sleeps until the schedule is next due, and then publishes its events unless the queue is blocked."""
@@ -220,8 +227,7 @@ class ScheduledQueue:
         if self._tick_waits and not agreement.open and self._is_blocked(self._queue):
             is_waiting = True
         else:
-            async with self._timetable.turns:
-                is_waiting = await self._publish_due(standby)
+            is_waiting = await self._publish_due(standby)
         if is_waiting:
             await asyncio.sleep(DELAYED_INTERVAL if self._awaits_delayed else BLOCKED_INTERVAL)
 
@@ -231,10 +237,8 @@ class ScheduledQueue:
         agreement = self._agreement
         assert agreement.covered is not None
         if standby or agreement.open:
-            self._add(await self._log.read())
-        for id, claim in list(agreement.open.items()):
-            if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
-                await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
+            async with self._timetable.turns:
+                await self._take_over_abandoned()
         now = _now() - timedelta(seconds=standby)
         blocked = self._is_blocked(self._queue)
         self._tick_waits &= blocked
@@ -244,24 +248,37 @@ class ScheduledQueue:
             return True
         times = self._schedule.due(agreement.covered, now)
         if self.forbids_overlap and times:
-            times = await asyncio.to_thread(self._publishable, times)
+            times = await self._publishable(times)
             if not times:
                 return True
-        await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
+        async with self._timetable.turns:
+            await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
         self._tick_waits = blocked and bool(times)
         return False
 
-    def _publishable(self, times: list[datetime]) -> list[datetime]:
+    async def _take_over_abandoned(self) -> None:
+        agreement = self._agreement
+        self._add(await self._log.read())
+        for id, claim in list(agreement.open.items()):
+            if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
+                await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
+
+    async def _publishable(self, times: list[datetime]) -> list[datetime]:
         """Returns those of the due times that can be published now without running beside an earlier event."""
+        event_id = tick_id(self._queue, self._agreement.previous or self._began)  # No event has the latter id.
         try:
-            figures = self._broker.figures(self._queue)
+            figures, unfinished = await self._timetable.previous_runs.look_up(
+                self._queue, event_id, self._needs_events
+            )
         except MissingQueue:
             return times[:1]
         is_one_at_a_time = self.is_serial and figures.consumers <= 1
-        self._may_pile_up = self._schedule.missed == "all" and (is_one_at_a_time or not self.is_serial)
+        self._may_pile_up = self._allows_piling_up(figures)
         if self._may_pile_up:
             return times
-        previous = self._previous_run(figures)
+        previous = unfinished.state_of(event_id)
+        if self.is_serial and (figures.ready or figures.in_hand or unfinished.ids):
+            previous = RunState.UNFINISHED
         now = time.time()
         is_idle = not figures.ready and not figures.in_hand and self._broker.counts_exactly
         self._awaits_delayed = previous is RunState.UNFINISHED and is_idle
@@ -274,15 +291,13 @@ class ScheduledQueue:
             return [due for due in times if due <= times[0] + MAX_SPAN]
         return times[:1]
 
-    def _previous_run(self, figures: Figures) -> RunState:
-        if self.is_serial and (figures.ready or figures.in_hand):
-            return RunState.UNFINISHED
-        due = self._agreement.previous or self._began  # No event has the id of the latter.
-        event_id = tick_id(self._queue, due)
-        unfinished = self._broker.unfinished(self._queue, [event_id])
-        if self.is_serial and unfinished.ids:
-            return RunState.UNFINISHED
-        return unfinished.state_of(event_id)
+    def _allows_piling_up(self, figures: Figures) -> bool:
+        return self._schedule.missed == "all" and (figures.consumers <= 1 or not self.is_serial)
+
+    def _needs_events(self, figures: Figures) -> bool:
+        """Returns False if the figures alone decide whether the next run must wait."""
+        is_busy = self.is_serial and bool(figures.ready or figures.in_hand)
+        return not is_busy and not self._allows_piling_up(figures)
 
     def _due_since(self, times: list[datetime]) -> float:
         """Returns when the run after the previous one became due."""
@@ -311,7 +326,8 @@ class ScheduledQueue:
             return
         if messages:
             await asyncio.to_thread(self._broker.publish, self._queue, messages, 0, seconds)
-        await self._append(Record(Kind.DONE, self._name, claim.due, of=id))
+        done = Record(Kind.DONE, self._name, claim.due, of=id)
+        self._agreement.add(await self._log.write(done), done)  # The next read applies it again, which is harmless.
 
     async def _append(self, record: Record) -> str:
         """Appends the record, applies all records up to it, and returns its id."""
@@ -341,7 +357,7 @@ class SchedulePublishers:
     def __init__(self, broker: Broker, is_blocked: IsBlocked) -> None:
         self._is_blocked = is_blocked
         self._broker = broker
-        self._timetable = Timetable()
+        self._timetable = Timetable(broker)
         self._running: dict[tuple[str, Schedule], tuple[ScheduledQueue, asyncio.Task[None]]] = {}
 
     def serve(self, queues: Sequence[QueueDeclaration]) -> None:

@@ -33,26 +33,38 @@ class SharedLog(Generic[T]):
         self._open_stream = partial(Stream, broker, stream, record)
         self._stream = self._open_stream()
         self._position: Entry | None = None  # the next read begins with this entry, which was read before
+        self._unread_writes = 0  # at least so many entries follow the position
 
     async def open(self) -> list[tuple[str, T]]:
         """Starts over, and returns the latest records."""
         self._stream = self._open_stream()
         newest = await self._newest()
-        entries = await self._entries(max(0, newest.offset - READ_BACK), newest)
+        entries = await self._entries(max(0, newest.offset - READ_BACK), newest.offset)
+        self._unread_writes = 0
         self._position = newest
         return self._records(entries)
 
     async def append(self, record: T) -> tuple[str, list[tuple[str, T]]]:
         """Appends the record. Returns its id and the unread records, at least up to this one."""
-        record_id = await asyncio.to_thread(self._stream.append, record, TIMEOUT)
+        record_id = await self.write(record)
         deadline = time.monotonic() + TIMEOUT
-        entries = await self._advance_to(await self._newest())
+        assert self._position is not None
+        # Usually nobody else has written, so that the newest entry need not be looked up.
+        entries = await self._advance_to(self._position.offset + self._unread_writes)
+        delay = 0.0
         while not any(entry.message.id == record_id for entry in entries):
             if time.monotonic() > deadline:
                 raise BrokerError(f"the stream {self._stream.name} cannot be read")
-            await asyncio.sleep(RETRY_INTERVAL)
-            entries += await self._advance_to(await self._newest())
+            await asyncio.sleep(delay)
+            delay = RETRY_INTERVAL
+            entries += await self._advance_to((await self._newest()).offset)
         return record_id, self._records(entries)
+
+    async def write(self, record: T) -> str:
+        """Appends the record without reading, and returns its id."""
+        record_id = await asyncio.to_thread(self._stream.append, record, TIMEOUT)
+        self._unread_writes += 1
+        return record_id
 
     async def read(self) -> list[tuple[str, T]]:
         """Returns the records that were appended since the last read."""
@@ -60,26 +72,27 @@ class SharedLog(Generic[T]):
         newest = await self._newest()
         if newest.message.id == self._position.message.id:
             return []
-        return self._records(await self._advance_to(newest))
+        return self._records(await self._advance_to(newest.offset))
 
-    async def _advance_to(self, newest: Entry) -> list[Entry]:
+    async def _advance_to(self, last: int) -> list[Entry]:
         """Returns the entries from the position on. Raises StreamChanged if the stream has lost the entry at the
         position, unless that is old enough to have expired."""
         position = self._position
         assert position is not None
-        entries = await self._entries(position.offset, newest) if newest.offset >= position.offset else []
+        entries = await self._entries(position.offset, last) if last >= position.offset else []
         may_have_expired = time.time() - position.message.published > STREAM_RETENTION - CLOCK_TOLERANCE
         if not entries or (entries[0].message.id != position.message.id and not may_have_expired):
             raise StreamChanged(f"the stream {self._stream.name!r} no longer has the entry {position.message.id}")
-        self._position = newest
+        self._position = next((entry for entry in entries if entry.offset >= last), entries[-1])
+        self._unread_writes = 0
         return entries
 
     async def _newest(self) -> Entry:
         return await asyncio.to_thread(self._broker.newest, self._stream.name)
 
-    async def _entries(self, start: int, last: Entry) -> list[Entry]:
+    async def _entries(self, start: int, last: int) -> list[Entry]:
         entries: list[Entry] = []
-        await asyncio.to_thread(self._broker.read_range, self._stream.name, start, 0.0, last.offset, entries.extend)
+        await asyncio.to_thread(self._broker.read_range, self._stream.name, start, 0.0, last, entries.extend)
         return entries
 
     def _records(self, entries: Iterable[Entry]) -> list[tuple[str, T]]:

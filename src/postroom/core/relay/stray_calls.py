@@ -83,8 +83,7 @@ def _shared_queues_by_job() -> dict[str, list[str]]:
 
 def _unserved(broker: Broker, names: set[str]) -> list[str]:
     """Returns those of these queues that have ready events and no consumer, and are not paused."""
-    existing = broker.queues()
-    candidates = sorted(names.intersection(existing) if existing else names)
+    candidates = broker.queues_in_use(sorted(names))
     answers = broker.all_figures(candidates) if candidates else {}
     return [
         name

@@ -33,6 +33,9 @@ _CAPABILITIES = dict.fromkeys(
 )
 _HEARTBEAT = frame.Heartbeat().marshal()
 
+Resource = tuple[str, str]
+"""The kind, which is "queue" or "exchange", and a name."""
+
 
 class Connection:
     """An AMQP connection. When it ends, the future ``lost`` gets the reason. ``blocked`` is true during a memory or
@@ -55,6 +58,10 @@ class Connection:
         self.names = Names()
         self.adopted: dict[str, str | None] = {}  # the forms of queues, shared by all connections of a ``Broker``
         self.locks: set[str] = set()  # the exclusive queues that ``reset`` deletes
+        self.assumed_missing: set[Resource] = set()  # RabbitMQ is not asked for these until ``reset``
+        self.found_missing: set[Resource] = set()  # those that certainly did not exist when they were last asked for
+        self.readable_streams: set[str] = set()  # those of which this node is known to have a replica
+        self._spare: Channel | None = None
         self.max_frame = MAX_FRAME_SIZE
         self.max_channels = 0
         self.max_body: int | None = None  # bytes of a message; known after the broker has refused a larger one
@@ -101,6 +108,10 @@ class Connection:
 
     async def channel(self, call_timeout: float = REPLY_TIMEOUT) -> "Channel":
         """Opens a channel. If ``channel_max`` is reached, waits until another one is closed. Raises BrokerError."""
+        spare, self._spare = self._spare, None
+        if spare is not None and spare.open and not self.closing:
+            spare.call_timeout = call_timeout
+            return spare
         try:
             async with asyncio.timeout(REPLY_TIMEOUT):
                 await self._free_channels.acquire()
@@ -118,26 +129,40 @@ class Connection:
         await channel.ask(spec.Channel.Open(), "channel.open")
         return channel
 
+    async def put_back(self, channel: "Channel") -> None:
+        """Keeps a channel without consumers or settings for the next call of ``channel``, or closes it."""
+        if channel.open and self._spare is None and not self._free_channels.locked():
+            self._spare = channel
+        else:
+            await channel.close()
+
     async def find(self, kind: str, name: str) -> Any:
         """Returns RabbitMQ's reply to a passive declaration, or None if the queue or exchange is missing. ``kind`` is
         "queue" or "exchange". Uses a temporary channel. Raises BrokerError."""
+        if (kind, name) in self.assumed_missing:
+            return None
         channel = await self.channel()
         found = await channel.find(kind, name)
-        if found is not None:
-            await channel.close()
+        await self.put_back(channel)
         return found
 
     async def counts(self, queue: str) -> tuple[int, int] | None:
         """Returns a queue's numbers of ready messages and consumers, or None if it does not exist. Uses a temporary
         channel."""
-        async with await self.channel() as channel:
-            return await channel.counts(queue)
+        if ("queue", queue) in self.assumed_missing:
+            return None
+        channel = await self.channel()
+        counts = await channel.counts(queue)
+        await self.put_back(channel)
+        return counts
 
     async def reset(self) -> None:
         """Closes all channels and releases all locks, as closing the connection would. Raises BrokerError if the
         connection cannot be used again."""
         if self.blocked or not self.alive:
             raise BrokerError("the connection to RabbitMQ is blocked or gone")
+        self.assumed_missing = set()
+        self.found_missing = set()
         for channel in list(self._channels.values()):
             if channel is not self._control:
                 await channel.close()
@@ -247,7 +272,7 @@ class Channel(Receiver):
         self.connection = connection
         self.number = number
         self.open = True
-        self._call_timeout = call_timeout
+        self.call_timeout = call_timeout
         self.on_return: Callable[[Any, bytes], None] = ignore
         self.on_cancelled: Callable[[], None] = ignore
         self.on_closed: Callable[[ChannelClosed], None] = ignore
@@ -259,7 +284,7 @@ class Channel(Receiver):
         for their turn. Raises ChannelClosed, or NoAnswer after a timeout: see ``Connection``."""
         group, verb = name.title().split("_")
         request = getattr(getattr(spec, group), verb)(**self.connection.names.request(arguments))
-        return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self._call_timeout)
+        return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self.call_timeout)
 
     async def ask(self, request: Any, name: str, timeout: float = REPLY_TIMEOUT) -> Any:
         """Sends one of pika's method objects and returns the reply. Waits for its turn and raises as ``call`` does.
@@ -282,7 +307,7 @@ class Channel(Receiver):
             # Opening a channel involves no queue, so only a broken connection leaves that and all else unanswered.
             is_broken = isinstance(request, spec.Channel.Open) and self.connection.answered < asked
             if self.connection.isolates_timeouts and not is_broken:
-                self._abandon(why)
+                self.abandon(why)
             else:
                 self.connection.abort(why)
             hint = "; the queue may have no leader: see rabbitmq-queues quorum_status" if self.number else ""
@@ -294,7 +319,7 @@ class Channel(Receiver):
         self.connection.round_trip = min(self.connection.round_trip, self.connection.loop.time() - sent)
         return answer
 
-    def _abandon(self, why: str) -> None:
+    def abandon(self, why: str) -> None:
         """Closes the channel without waiting. Its number stays taken until the broker confirms that, so a late answer
         reaches no other channel."""
         self._answer(NoAnswer(why))
@@ -317,9 +342,12 @@ class Channel(Receiver):
     async def find(self, kind: str, name: str) -> Any:
         """Declares an exchange or queue passively, and returns RabbitMQ's reply. ``kind`` is "exchange" or "queue".
         If it is missing, returns None, and the channel is closed."""
+        self.connection.found_missing.discard((kind, name))
         try:
             return await self.call(f"{kind}_declare", **{kind: name}, passive=True)
-        except NotFound:
+        except NotFound as error:
+            if f"no {kind} '" in str(error):  # Otherwise its node is down.
+                self.connection.found_missing.add((kind, name))
             return None
 
     async def counts(self, queue: str) -> tuple[int, int] | None:
@@ -340,10 +368,12 @@ class Channel(Receiver):
             if any(counts) or now - asked < self.connection.round_trip + SLOW_COUNT or now > deadline:
                 return counts
 
-    def publish(self, exchange: str, key: str, body: bytes, **properties: Any) -> None:
-        """Publishes without a publisher confirm. RabbitMQ drops the message if it is unroutable."""
+    def publish(self, exchange: str, key: str, body: bytes, *, mandatory: bool = False, **properties: Any) -> None:
+        """Publishes without a publisher confirm. RabbitMQ drops an unroutable message unless it is ``mandatory``."""
         exchange = self.connection.names.full(exchange)
-        method = frame.Method(self.number, spec.Basic.Publish(exchange=exchange, routing_key=key)).marshal()
+        method = frame.Method(
+            self.number, spec.Basic.Publish(exchange=exchange, routing_key=key, mandatory=mandatory)
+        ).marshal()
         pieces = [method]
         encoded = b"".join(spec.BasicProperties(**properties).encode())
         frames.add_content(pieces, self.number, encoded, body, self.connection.max_frame - 8)

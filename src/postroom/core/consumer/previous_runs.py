@@ -1,0 +1,65 @@
+"""Asks the broker about the previous runs of all schedules that are due together, in one request."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.policy.overlap import Unfinished
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
+from postroom.errors import BrokerError
+
+BATCH_DELAY: Final = 0.005
+"""Seconds within which the schedules of one due time wake up."""
+
+
+class _Request(Struct):
+    queue: str
+    event_id: str
+    needs_events: Callable[[Figures], bool]
+
+
+_Answers = tuple[dict[str, Figures | BrokerError], dict[str, Unfinished]]
+
+
+class PreviousRuns:
+    """Each batch of requests takes one of the ``turns``."""
+
+    def __init__(self, broker: Broker, turns: asyncio.Semaphore) -> None:
+        self._broker = broker
+        self._turns = turns
+        self._requests: list[_Request] = []
+        self._next_batch: asyncio.Task[_Answers] | None = None
+
+    async def look_up(
+        self, queue: str, event_id: str, needs_events: Callable[[Figures], bool]
+    ) -> tuple[Figures, Unfinished]:
+        """Returns the queue's figures and, if ``needs_events`` is true of those, whether the event is unfinished.
+        Raises BrokerError."""
+        self._requests.append(_Request(queue, event_id, needs_events))
+        if self._next_batch is None:
+            self._next_batch = asyncio.create_task(self._run_batch())
+        all_figures, unfinished = await asyncio.shield(self._next_batch)
+        figures = all_figures[queue]
+        if isinstance(figures, BrokerError):
+            raise figures
+        return figures, unfinished.get(queue, Unfinished())
+
+    async def _run_batch(self) -> _Answers:
+        await asyncio.sleep(BATCH_DELAY)
+        async with self._turns:
+            requests, self._requests = self._requests, []
+            self._next_batch = None
+            return await asyncio.to_thread(self._ask, requests)
+
+    def _ask(self, requests: list[_Request]) -> _Answers:
+        answers = self._broker.all_figures([request.queue for request in requests])
+        figures = {queue: answer for queue, answer in answers.items() if isinstance(answer, Figures)}
+        event_ids = {
+            request.queue: [request.event_id]
+            for request in requests
+            if request.queue in figures and request.needs_events(figures[request.queue])
+        }
+        return answers, self._broker.all_unfinished(event_ids, figures)

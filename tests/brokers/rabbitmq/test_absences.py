@@ -1,0 +1,102 @@
+"""RabbitMQ is asked only once for a part that does not exist, and the part is still seen when it appears."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import closing
+
+import msgspec
+import pika
+import pytest
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import new_id
+from postroom.brokers.rabbitmq import session, topology
+from postroom.brokers.rabbitmq.absences import Absences, InUse, Lookup, Missing
+from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming, message
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.medium]
+
+
+@pytest.fixture
+def url(rabbit_node: RabbitNode) -> Iterator[str]:
+    vhost = new_id()
+    yield rabbit_node.add_vhost(vhost)
+    rabbit_node.delete_vhost(vhost)
+
+
+def inspect(url: str) -> dict[str, object]:
+    """Returns what a new program sees, such as a check."""
+    with closing(RabbitMQBroker(url, None)) as broker:
+        figures = broker.figures("mail")
+        assert broker.hazards() == []
+        in_use = broker.queues_in_use(["invite"])
+        return {"ready": figures.ready, "paused": figures.paused, "delayed": broker.delayed(), "in_use": in_use}
+
+
+def beside_a_worker(url: str, test: Callable[[RabbitMQBroker], None]) -> None:
+    """Runs the test when a worker of another queue has learned what the queue ``mail`` lacks."""
+
+    async def body(worker: session.RabbitMQSession, recorder: Recorder) -> None:
+        worker.subscribe("other", 1)
+        for queue in ("mail", "other"):
+            await asyncio.to_thread(broker.publish, queue, [message()], 0, PATIENCE)
+        await recorder.until(lambda: bool(recorder.deliveries))
+        await asyncio.to_thread(inspect, url)
+        await asyncio.to_thread(test, broker)
+
+    with closing(RabbitMQBroker(url, None)) as broker:
+        consuming(broker, body)
+
+
+def test_polling_adds_no_errors_to_the_log(rabbit_node: RabbitNode, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "POLL_INTERVAL", 0.02)
+
+    def log_an_error(broker: RabbitMQBroker) -> str:
+        name = new_id()
+        broker.consumer_counts([name])
+        eventually(lambda: name in rabbit_node.log())
+        return name
+
+    def test(broker: RabbitMQBroker) -> None:
+        start = log_an_error(broker)
+        for _ in range(3):
+            inspect(url)
+        end = log_an_error(broker)
+        lines = rabbit_node.log().partition(start)[2].splitlines()
+        assert [line for line in lines if "not_found" in line and end not in line] == []
+
+    beside_a_worker(url, test)
+
+
+def test_each_part_is_seen_once_it_is_used(url: str) -> None:
+    def test(broker: RabbitMQBroker) -> None:
+        broker.publish("mail", [message(b"{}", **{h.KEY: "ada"})], 0, PATIENCE)
+        assert inspect(url)["ready"] == 2
+        broker.publish("mail", [message(b"{}", **{h.URGENT: True})], 0, PATIENCE)
+        assert inspect(url)["ready"] == 3
+        broker.publish("invite", [message()], 64, PATIENCE)
+        assert inspect(url) == {"ready": 3, "paused": False, "delayed": 1, "in_use": ["invite"]}
+
+    beside_a_worker(url, test)
+
+
+def test_a_pause_by_an_older_release_is_seen(url: str) -> None:
+    def test(_: RabbitMQBroker) -> None:
+        with pika.BlockingConnection(pika.URLParameters(url)) as connection:
+            channel = connection.channel()
+            channel.exchange_declare("postroom.paused.mail", "fanout", durable=True)
+            channel.basic_publish("postroom.control", "", b"mail")
+        assert inspect(url)["paused"]
+
+    beside_a_worker(url, test)
+
+
+def test_a_report_is_ignored_if_the_part_was_created_since_its_lookup() -> None:
+    absences = Absences()
+    urgent = topology.urgent("mail")
+    for step in (Lookup("1", ["mail"]), InUse([urgent]), Missing("1", [("queue", urgent)])):
+        absences.receive(msgspec.json.encode(step))
+    assert absences.receive(msgspec.json.encode(Lookup("2", ["mail"]))) == b"[]"
