@@ -24,7 +24,7 @@ BENCHES = {
     " (rows: drains, publish, latency, million, open-transaction)",
     "scale": "compares 200 queues with 10, and up to 32 consumers of one PostgreSQL (rows: queues, consumers)",
     "growth": "compares the cost of operations at ten times the jobs, workers and stored jobs, and rates with 0.5.0"
-    " (rows: jobs, workers, ready, delayed, dead, kept, history, or costs for these seven; spread, rates)",
+    " (rows: jobs, workers, ready, delayed, dead, kept, history, or costs for these seven; spread, rates; routine)",
     "flows": "compares the steps of flows with plain events and with DBOS Transact"
     " (rows: steps, fan-out, turns, sleeping)",
     "metrics": "compares the single-event worker of the bench rabbitmq with and without metrics",
@@ -54,7 +54,7 @@ def main() -> int:
     if args.case in ON_TABLES:
         brokers = ("sqlite", "postgresql")
     if args.case == "growth" and args.row not in (None, "spread", "rates"):
-        brokers = ("sqlite", "postgresql")
+        brokers = ("rabbitmq",) if args.row == "routine" else ("sqlite", "postgresql")
     held = True
     for options in parser.runs(args, module, brokers):
         result = module.run(**options)

@@ -15,6 +15,8 @@ Two more rows run on every broker, and need an idle machine:
 - ``spread``: a new worker drains a backlog of 50,000 over 300 jobs, and one over 30.
 - ``rates``: enqueueing and draining, in turns with release 0.5.0.
 
+The row ``routine`` runs on RabbitMQ only: see ``growth_routine``.
+
 To measure another checkout, name its folder ``src`` in PYTHONPATH.
 """
 
@@ -29,6 +31,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median_low
 
+from benchmarks.speed import growth_routine
 from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
 from benchmarks.speed.growth_installation import (
     MAX_BACKLOG,
@@ -45,7 +48,7 @@ from testbed.waiting import PATIENCE
 
 STORES = ("ready", "delayed", "dead", "kept", "history")
 SIZE_ROWS = ("jobs", "workers", *STORES)
-ROWS = (*SIZE_ROWS, "costs", "spread", "rates")
+ROWS = (*SIZE_ROWS, "costs", "spread", "rates", "routine")
 
 RELEASE = "08484d04"
 CONSTANT = 1.5
@@ -95,6 +98,8 @@ def run(broker: str, short: bool = False, row: str | None = None) -> Result:
         parts["spread"] = _spread
     if row in (None, "rates"):
         parts["rates"] = _rates
+    if row in (None, "routine") and broker == "rabbitmq":
+        parts["routine"] = _routine
     for name, part in parts.items():
         began = time.monotonic()
         part(result, broker, short)
@@ -294,14 +299,25 @@ def _spread(result: Result, broker: str, short: bool) -> None:
 
 
 def _rates(result: Result, broker: str, short: bool) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.run(["git", "archive", RELEASE, "src"], cwd=ROOT, capture_output=True, check=True)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        contenders = {"this": (1, PRODUCT), "release": (1, Path(folder, "src"))}
+    with _source_of(RELEASE) as release:
+        contenders = {"this": (1, PRODUCT), "release": (1, release)}
         found = _backlogs(broker, short, 20 if short else 500, 20_000, contenders)
     result.note(rates=dict(found))
     for figure in ("enqueue", "enqueue_many", "drain"):
         result.at_least(f"rates/{figure}_to_release", found.ratio("this", "release", figure), 0.85)
+
+
+def _routine(result: Result, broker: str, short: bool) -> None:
+    with _source_of(growth_routine.RELEASE) as release:
+        growth_routine.measure(result, release, short=short)
+
+
+@contextmanager
+def _source_of(commit: str) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        yield Path(folder, "src")
 
 
 def _backlogs(broker: str, short: bool, singly: int, total: int, contenders: dict[str, tuple[int, Path]]) -> Rounds:
