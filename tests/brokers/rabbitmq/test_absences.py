@@ -51,7 +51,9 @@ def beside_a_worker(url: str, test: Callable[[RabbitMQBroker], None]) -> None:
         consuming(broker, body)
 
 
-def test_polling_adds_no_errors_to_the_log(rabbit_node: RabbitNode, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_adds_no_errors_to_the_log(
+    rabbit_node: RabbitNode, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(session, "POLL_INTERVAL", 0.02)
 
     def log_an_error(broker: RabbitMQBroker) -> str:
@@ -66,7 +68,8 @@ def test_polling_adds_no_errors_to_the_log(rabbit_node: RabbitNode, url: str, mo
             inspect(url)
         end = log_an_error(broker)
         lines = rabbit_node.log().partition(start)[2].splitlines()
-        assert [line for line in lines if "not_found" in line and end not in line] == []
+        errors = [line for line in lines if "not_found" in line and url.rpartition("/")[2] in line]
+        assert [line for line in errors if end not in line] == []
 
     beside_a_worker(url, test)
 

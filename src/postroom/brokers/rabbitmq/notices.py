@@ -101,11 +101,11 @@ async def publish_cancelled(connection: Connection, queue: str, event_id: str) -
         _publish(channel, Cancel(queue, event_id, WHEN_IT_ARRIVES), "cancel")
 
 
-def _publish(channel: Channel, question: Question, kind: str, **properties: str) -> None:
+def _publish(channel: Channel, question: Question, kind: str, reply_to: str | None = None) -> None:
     body = msgspec.json.encode(
         question if isinstance(question, list) else {**msgspec.structs.asdict(question), "how": question.how}
     )
-    channel.publish(topology.CONTROL, "", body, content_type="application/json", type=kind, **properties)
+    channel.publish(topology.CONTROL, "", body, content_type="application/json", type=kind, reply_to=reply_to)
 
 
 async def listen(

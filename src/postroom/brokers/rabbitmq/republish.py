@@ -170,8 +170,14 @@ class Republisher:
         except (BrokerError, SettingsError) as error:
             log.warning("the reply to %s cannot be sent: %s", to, error)
             return
-        properties = {"content_type": "application/json", "correlation_id": correlation}
-        channel.publish("", address, reply.body, headers=reply.headers or None, **properties)
+        channel.publish(
+            "",
+            address,
+            reply.body,
+            headers=reply.headers or None,
+            content_type="application/json",
+            correlation_id=correlation,
+        )
 
     def _on_replies_closed(self, reason: ChannelClosed) -> None:
         # Replies are not confirmed, so nothing else notices that they were lost with the channel.
