@@ -96,6 +96,10 @@ def make(name):
     @postroom.job(name)
     def made(): ...
     return made
+def in_group(group):
+    def declare(function):
+        return postroom.job(group=group)(function)
+    return declare
 def make_by_call(name):
     return postroom.job(name)(lambda: None)
 """
@@ -136,6 +140,7 @@ def write(folder: Path, files: dict[str, str]) -> None:
         {"tasks.py": f"from .common import (\n    job,\n)\n@job\n{SEND}"},
         {"tasks.py": f"from kiosk.common import patient as task\n@task\n{SEND}"},
         {"tasks.py": f"from . import common\n@common.logged\n{SEND}"},
+        {"tasks.py": f"from .common import in_group\n{SEND}send = in_group('low')(send)"},
         {"tasks.py": f"import kiosk.common\n@kiosk.common.late\n{SEND}"},
     ],
     ids=str,

@@ -125,8 +125,10 @@ class Module:
             if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
                 if any(search.finds(self, _dotted(each), True) for each in node.decorator_list):
                     yield node.name, node.decorator_list[0].lineno
-            elif isinstance(node, ast.Call) and search.finds(self, _dotted(node), False):
-                yield "", node.lineno
+            elif isinstance(node, ast.Call):
+                decorates = isinstance(node.func, ast.Call) and len(node.args) == 1  # as in task("low")(function)
+                if search.finds(self, _dotted(node), decorates):
+                    yield "", node.lineno
 
     def factory_calls(self) -> Iterator[tuple[str, int]]:
         """Yields the name and line of each call at import whose function, in any module, declares a handler. That
