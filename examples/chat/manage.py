@@ -1,3 +1,4 @@
+#!/usr/bin/env python
 """Django's command line for the chat. `run.py` starts everything at once."""
 
 import os

@@ -7,7 +7,9 @@ import argparse
 import ctypes
 import math
 import os
+import re
 import secrets
+import shlex
 import shutil
 import signal
 import socket
@@ -150,7 +152,7 @@ WELCOME = """
        Both are then at {url}errors/
        Open {url}slow/, and see at {url}slow-queries/ why it is slow.
        Change a job, in {jobs} for example, and save it: the new code runs at once.
-       The queues: CHAT_DIR={folder} {python} {manage} postroom queues
+       The queues: {manage} postroom queues
 
   The data is in {folder}. Ctrl-C stops everything.
 """
@@ -172,10 +174,22 @@ def _welcome(folder: Path) -> str:
         faster=faster if wait >= 120 else "",
         password=PASSWORD,
         folder=folder,
-        python=_short(Path(sys.executable)),
-        manage=_short(HERE / "manage.py"),
+        manage=_manage_command(),
         jobs=_short(HERE / "teams" / "jobs.py"),
     )
+
+
+def _manage_command() -> str:
+    """The command that runs manage.py on this chat's data and broker, from another terminal. It shows no password."""
+    names = ("CHAT_DIR", "CHAT_DATABASE", "POSTROOM_BROKER", "POSTROOM_SECRETS")
+    variables = [f"{name}={shlex.quote(_without_password(os.environ[name]))}" for name in names if name in os.environ]
+    paths = [str(_short(path)) for path in (Path(sys.executable), HERE / "manage.py")]
+    return " ".join([*variables, shlex.join(paths)])
+
+
+def _without_password(url: str) -> str:
+    url = re.sub(r"(://[^:/@]*:).*@", r"\1PASSWORD@", url)
+    return re.sub(r"password=[^&]*", "password=PASSWORD", url)
 
 
 def _duration(seconds: float) -> str:
