@@ -101,7 +101,7 @@ class Log:
         outcome = f"suspended{took}" if is_suspension else f"succeeded{took}"
         for delivery in deliveries:
             self._write(logging.DEBUG, delivery, "%s", outcome)
-        if self._prints:
+        if self._prints and not is_suspension:  # The flow logs what it waits for.
             # The events are done even if printing fails: the terminal or pipe may be closed, or the disk full.
             with suppress(OSError):
                 sys.stdout.write("".join(f"{self._success_line(delivery, outcome)}\n" for delivery in deliveries))

@@ -5,7 +5,6 @@ After a crash, failover or restore of a PostgreSQL broker, a step that was runni
 stopped server's files, nor lost commits in a database that is not the broker.
 """
 
-import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,9 +33,8 @@ from .lost_result import checkpoint_of
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
 from .record import BEGUN, NOTIFIED, TOMBSTONE, UPCOMING, Begun, Record, Stored, Suspension, stored_in
 from .store import FlowStore
+from .suspension_log import log_suspension
 from .timeline import LoadedRows, final_timeline, notable_failures
-
-log = logging.getLogger("postroom")
 
 STALL_TIMEOUT: Final = 7200.0
 """Seconds without a write after which a duplicate start takes over a flow. No retry waits for over an hour."""
@@ -301,7 +299,7 @@ class Journal:
         self.store.arm(self.id, self._stored, first=True)
         self.report.step = reported_name(suspension.operation)
         if describe is not None:
-            log.info("%s %s is suspended: the flow waits for %s", self.store.queue, self.id, describe())
+            log_suspension(self.store.queue, self.id, describe())
         raise LeaveFunction(None)
 
     def restart(self, event: Message, taken: dict[str, int]) -> NoReturn:
