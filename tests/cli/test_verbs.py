@@ -162,6 +162,36 @@ def test_purge_all(project: Project) -> None:
     assert project.figures(project.invites)["ready"] == 0
 
 
+@pytest.mark.medium
+def test_the_queue_of_a_renamed_job_is_found_and_removed(project: Project) -> None:
+    old = project.invites
+    project.ok("publish", old, TEAM_7)
+    assert "still declares" in project.command("purge_queue", old, "--remove", "--yes").err
+    declarations = project.folder / "shop" / "queues.py"
+    declarations.write_text(declarations.read_text().replace(old, f"new-{old}"))
+    assert "ada@example.com" in project.ok("peek", old)
+    assert "--yes" in project.command("purge_queue", old, "--remove").err
+    refused = project.on_terminal("purge_queue", old, "--remove", typed="n\n")
+    assert f"Remove {old} with 1 job and 0 dead letters, for good?" in refused.out
+    assert project.figures(old)["ready"] == 1
+    project.ok("purge_queue", old, "--remove", "--yes")
+    assert "there is no queue" in project.command("queues", old).err
+
+
+@pytest.mark.slow
+def test_a_paused_queue_with_a_worker_is_not_removed(project: Project) -> None:
+    worker = project.start("worker")
+    try:
+        project.ok("publish", project.invites, TEAM_7)
+        eventually(lambda: project.empty(project.invites), worker)
+        project.ok("pause", project.invites)
+        del project.environment["POSTROOM_APP"]
+        assert "a worker still serves" in project.command("purge_queue", project.invites, "--remove", "--yes").err
+    finally:
+        worker.terminate()
+        worker.communicate(timeout=PATIENCE)
+
+
 def own_events(told: str) -> str:
     """Without the line on delayed events, which those of other tests on a shared broker bring about."""
     return told.replace(

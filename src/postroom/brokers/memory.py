@@ -179,6 +179,10 @@ class MemoryBroker(Broker):
                 start = next(entries, next(self._numbers))
         return PollingReader(partial(self._beyond, stream), start - 1)
 
+    def delete_stream(self, stream: str) -> None:
+        with self.lock:
+            self._streams.pop(stream, None)
+
     def _beyond(self, stream: str, offset: int, limit: int) -> list[Entry]:
         with self.lock:
             entries = self._streams[stream]
@@ -330,6 +334,14 @@ class MemoryBroker(Broker):
             state = self.queue(queue)
             purged, state.dead = len(state.dead), []
             return purged
+
+    def delete_queue(self, queue: str) -> bool:
+        with self.lock:
+            figures = self._figures(queue)
+            if figures.ready or figures.in_hand or figures.delayed or figures.dead or figures.consumers:
+                return False
+            del self._queues[queue]
+            return True
 
     def set_paused(self, queue: str, paused: bool) -> None:
         with self.lock:

@@ -2,9 +2,13 @@
 
 Waiting and sleeping flows are deleted with the jobs, without compensation. On RabbitMQ, delayed jobs will still
 arrive.
+
+After you have renamed or deleted a job or flow, ``--remove`` deletes its old queue with all its parts, jobs, dead
+letters and unfinished flows. It refuses a queue that the application declares or a worker serves.
 """
 
 import sys
+from contextlib import suppress
 from typing import Any
 
 from postroom.base.formatting import counted
@@ -12,6 +16,7 @@ from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
+from postroom.errors import PostroomError
 from postroom.operate.events.cancel import purge_dead_letters, purge_queue
 
 from .app_and_broker import application_for, broker_for, broker_with_queue
@@ -24,6 +29,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", nargs="?", help="the queue")
     parser.add_argument("--all", action="store_true", help="every queue that the application declares")
     parser.add_argument("--dead", action="store_true", help="delete the queue's dead letters instead")
+    parser.add_argument("--remove", action="store_true", help="delete the queue itself, with all that it holds")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     add_reason(parser)
 
@@ -33,6 +39,8 @@ def run(args: Any) -> int:
     exit status 1 if the user does not confirm."""
     if args.all == (args.name is not None):
         raise UsageError("name either one queue or --all")
+    if args.remove:
+        return _remove(args)
     if args.all:
         application_for(args)  # the broker may have the queues of other applications too
         broker = broker_for(args)
@@ -52,6 +60,27 @@ def run(args: Any) -> int:
         show(f"{counted(gone, noun)} of {name} deleted")
     if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():
         show("delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
+    return 0
+
+
+def _remove(args: Any) -> int:
+    from postroom.operate.events.leftovers import find_leftovers, remove_leftovers  # It imports the consumer.
+
+    if args.all or args.dead:
+        raise UsageError("--remove deletes one whole queue, so it cannot be combined with --all or --dead")
+    broker = broker_with_queue(args)
+    leftovers = find_leftovers(broker, args.name)
+    if not confirmed(f"Remove {leftovers}, for good?", args.yes):
+        show("nothing was deleted", file=sys.stderr)
+        return 1
+    try:
+        remove_leftovers(broker, leftovers)
+    except PostroomError:
+        with suppress(PostroomError):
+            record(broker, args, "purge", args.name, f"began to remove {leftovers}")
+        raise
+    record(broker, args, "purge", args.name, f"removed {leftovers}")
+    show(f"removed {leftovers}")
     return 0
 
 

@@ -3,17 +3,37 @@
 from contextlib import suppress
 
 from postroom.base.formatting import counted
+from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.core.queues import registry
 from postroom.core.queues.groups import declared_groups, expand_groups
+from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
 
 def known_queues(broker: Broker) -> list[str]:
     """Returns the sorted names of the queues that the application declares or that exist in the broker."""
     return sorted({queue.name for queue in registry.queues()} | set(broker.queues()))
+
+
+def known_queues_with(broker: Broker, queue: str) -> list[str]:
+    """Returns ``known_queues``, and those of the former job or flow ``queue``, which RabbitMQ finds only by name."""
+    names = known_queues(broker)
+    if queue and queue not in names and broker.has_queue(queue):
+        return sorted({*names, *with_flow_queues(broker, queue)})
+    return names
+
+
+def with_flow_queues(broker: Broker, queue: str) -> list[str]:
+    """Returns ``queue``, followed by those for its steps and signals if the broker has them from a flow."""
+    signals = signals_queue(queue)
+    if role_of(signals) is not QueueRole.SIGNALS or not broker.has_queue(signals):
+        return [queue]
+    steps = steps_queue(queue)
+    has_steps = role_of(steps) is QueueRole.STEPS and broker.has_queue(steps)
+    return [queue, signals, steps] if has_steps else [queue, signals]
 
 
 def group_names() -> list[str]:
@@ -43,6 +63,8 @@ def require_queue(broker: Broker, queue: str) -> None:
         raise UnknownQueue(f"{queue!r} has the dead letters of the queue {its!r}: postroom dead list {its}")
     names = known_queues(broker)
     if queue in names or not (names or broker.lists_queues):
+        return
+    if not broker.lists_queues and broker.has_queue(queue):  # Its job may have been renamed or deleted.
         return
     with suppress(BrokerError):
         if queue in broker.without_queue():  # events wait for it, although it was deleted and is not declared

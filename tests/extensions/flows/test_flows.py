@@ -31,6 +31,8 @@ from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import dead
 from postroom.operate.events.cancel import cancel_waiting_event, purge_dead_letters, purge_queue
+from postroom.operate.events.flows import count_flows
+from postroom.operate.events.leftovers import find_leftovers, remove_leftovers
 from postroom.testing.room import Room
 from tests.cleaning import delete_expired_results
 
@@ -710,3 +712,31 @@ def test_a_flow_is_started_like_a_job(postroom):
         sweep.enqueue(1)
     with pytest.raises(WrongPayload, match="does not match int"):
         sell.enqueue("one")
+
+
+def test_the_unfinished_flows_of_a_deleted_function_are_removed(postroom, monkeypatch):
+    @flow("shop")
+    def sell(run: Run, order: int) -> None:
+        run.wait_for("paid")
+
+    queue_json_publish("shop", 1)
+    postroom.drain()
+    monkeypatch.setattr("postroom.core.queues.registry.queues", list)
+    leftovers = find_leftovers(broker(), "shop")
+    assert "1 unfinished flow" in str(leftovers)
+    remove_leftovers(broker(), leftovers)
+    assert not count_flows(broker(), ["shop"])
+    assert not [queue for queue in broker().queues() if queue.startswith("shop")]
+
+
+def test_many_suspensions_do_not_flood_the_log(postroom, caplog):
+    @flow("crowd")
+    def invite(run: Run, guest: int) -> None:
+        run.wait_for("accepted")
+
+    caplog.set_level("INFO", "postroom")
+    for guest in range(30):
+        queue_json_publish("crowd", guest)
+    postroom.drain()
+    assert 10 <= caplog.text.count("is suspended") <= 20  # A new minute may begin.
+    assert "postroom flows crowd lists them" in caplog.text

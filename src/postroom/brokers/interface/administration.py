@@ -53,6 +53,12 @@ class Administration(ABC):
         are not affected. Returns how many were deleted."""
 
     @abstractmethod
+    def delete_queue(self, queue: str) -> bool:
+        """Deletes an empty queue with its parts, its pause and its limits' state, and returns whether it is gone. It
+        stays if ``figures`` would count an event, a dead letter or a consumer. A later publish creates it again, also
+        in a process that has used it before. Raises BrokerError."""
+
+    @abstractmethod
     def set_paused(self, queue: str, paused: bool) -> None:
         """Pauses or resumes a queue. Resuming also ends a hold of the whole queue."""
 

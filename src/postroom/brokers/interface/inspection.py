@@ -81,6 +81,10 @@ class Inspection(DeadLetters):
         enough to poll for queues that are not expected to exist. Raises BrokerError."""
         return sorted(set(names).intersection(self.queues()))
 
+    def has_queue(self, queue: str) -> bool:
+        """Returns whether the queue exists, also without ``lists_queues``. Raises BrokerError."""
+        return queue in self.queues()
+
     @abstractmethod
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns the metrics of several queues over one connection, with an error for each queue that has none. They

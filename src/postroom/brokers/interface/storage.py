@@ -32,6 +32,10 @@ class Storage(ABC):
         """Returns a reader that begins at the offset ``start``, or else with the entries of the last ``age`` seconds.
         If those entries are deleted, it begins with the oldest one."""
 
+    @abstractmethod
+    def delete_stream(self, stream: str) -> None:
+        """Deletes a stream that nobody reads any more, if it exists. Raises BrokerError."""
+
     def read_range(self, stream: str, start: int | None, age: float, last: int, take: PageCallback) -> None:
         """Passes entries to ``take``, from where ``reader`` begins at least up to the offset ``last``, which must
         be in that range. Raises BrokerError."""

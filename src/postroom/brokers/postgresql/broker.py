@@ -17,7 +17,7 @@ from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.brokers.tables.watch import own
 
-from . import address, claims, faults, liveness, offsets
+from . import address, claims, deletion, faults, liveness, offsets
 from .connection import Connection
 from .drain import taker
 from .lanes import lane_of, queue_of
@@ -88,6 +88,10 @@ class PostgreSQLBroker(TableBroker):
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
         return Reader(own(self._streams, lambda: Streams(self._server)), stream, start, age)
 
+    def delete_stream(self, stream: str) -> None:
+        with self._apart() as connection:
+            connection.change(deletion.DELETE_STREAM, stream)
+
     def history_tables(self) -> SegmentTables:
         from .history import PostgreSQLSegments
 
@@ -154,6 +158,10 @@ class PostgreSQLBroker(TableBroker):
     def purge_dead(self, queue: str) -> int:
         with self._apart() as connection:
             return connection.change("DELETE FROM postroom.dead WHERE queue = $1", queue)
+
+    def delete_queue(self, queue: str) -> bool:
+        with self._apart() as connection:
+            return deletion.delete_queue(connection, queue)
 
     def set_paused(self, queue: str, paused: bool) -> None:
         with self._use() as connection:

@@ -32,6 +32,7 @@ from . import (
     dead_letters,
     delayed_events,
     delays,
+    deletion,
     notices,
     readers,
     ready_events,
@@ -143,6 +144,12 @@ class RabbitMQBroker(Broker):
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
         return streams.RabbitMQStreamReader(stream, streams.moment(age) if start is None else start, self._connect)
 
+    def delete_stream(self, stream: str) -> None:
+        self._request(deletion.delete_stream, stream)
+
+    def has_queue(self, queue: str) -> bool:
+        return self._request(deletion.has_queue, queue)
+
     def queues(self) -> list[str]:
         return self._ask_management(lambda management: management.queues()) or []
 
@@ -252,6 +259,9 @@ class RabbitMQBroker(Broker):
 
     def purge_dead(self, queue: str) -> int:
         return self._request(dead_letters.purge, queue)
+
+    def delete_queue(self, queue: str) -> bool:
+        return self._request(deletion.delete_queue, queue)
 
     def set_paused(self, queue: str, paused: bool) -> None:
         self._request(notices.set_paused, queue, paused)

@@ -24,7 +24,7 @@ from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import BrokerError, SettingsError
 
-from . import cleanup, faults, liveness, streams, wake
+from . import cleanup, deletion, faults, liveness, streams, wake
 from .connection import Handle
 from .lines import escaped_key
 from .publish import Publisher
@@ -106,6 +106,10 @@ class SQLiteBroker(TableBroker):
                 return
         raise BrokerError(f"the stream {stream!r} in {self.path} ends before offset {last}")
 
+    def delete_stream(self, stream: str) -> None:
+        with self._writing() as connection:
+            connection.execute("DELETE FROM streams WHERE stream = ?", (stream,))
+
     def history_tables(self) -> SegmentTables:
         from .history import SQLiteSegments
 
@@ -141,9 +145,8 @@ class SQLiteBroker(TableBroker):
         questions.ask(self.path, {socket for (socket,) in rows}, question, seconds, take)
 
     def declare(self, queue: str, keys: bool = False) -> None:
-        with self._reading() as connection:
-            if queue_id(connection, queue) is not None:
-                return
+        if self._rows(deletion.IS_DECLARED, queue):
+            return
         with self._writing() as connection:
             declare(connection, queue)
 
@@ -158,6 +161,11 @@ class SQLiteBroker(TableBroker):
 
     def purge_dead(self, queue: str) -> int:
         return self._delete(queue, "dead", "", ignore_deleted)
+
+    def delete_queue(self, queue: str) -> bool:
+        self._release_dead_sessions()
+        with self._writing() as connection:
+            return deletion.delete_queue(connection, queue)
 
     def set_paused(self, queue: str, paused: bool) -> None:
         with self._writing() as connection:

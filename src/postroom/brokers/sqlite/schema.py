@@ -22,7 +22,7 @@ others get the highest number plus 1 from SQLite. So that this is above 0, the r
 
 A row of ``holds`` is a session. ``events.holder`` and ``subscriptions.hold`` have its ``id``. ``lines`` has the order
 in which the events of a queue with keys may start (``lines.py``). ``held_queues`` says until when a ``Retry`` has
-held a whole queue (``pauses.py``).
+held a whole queue (``pauses.py``). ``deleted_queues`` hides rows of ``queues`` (``deletion.py``).
 """
 
 import sqlite3
@@ -54,7 +54,7 @@ CASE WHEN key IS NOT NULL AND EXISTS (
 ) THEN {BLOCKED} ELSE {READY} END"""  # noqa: S608
 """SQL for the state of an event that returns from a session, which may have held several of its key."""
 
-VERSION: Final = 9
+VERSION: Final = 10
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with an upgraded file, because upgrades only add to the schema. An incompatible upgrade
@@ -69,6 +69,7 @@ CREATE TABLE IF NOT EXISTS queues (
     paused INTEGER NOT NULL DEFAULT 0
 )""",
     "CREATE INDEX IF NOT EXISTS paused ON queues (id) WHERE paused = 1",
+    "CREATE TABLE IF NOT EXISTS deleted_queues (queue INTEGER PRIMARY KEY)",
     "CREATE TABLE IF NOT EXISTS held_queues (queue INTEGER PRIMARY KEY, until REAL NOT NULL)",
     """
 CREATE TABLE IF NOT EXISTS events (
@@ -184,6 +185,8 @@ def declare(connection: sqlite3.Connection, queue: str) -> int:
     number = queue_id(connection, queue)
     if number is None:
         number = connection.execute("INSERT INTO queues (name) VALUES (?)", (queue,)).lastrowid
+    else:
+        connection.execute("DELETE FROM deleted_queues WHERE queue = ?", (number,))
     assert number is not None
     return number
 

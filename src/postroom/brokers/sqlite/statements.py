@@ -8,6 +8,7 @@ from typing import Final
 from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import EXACT, Statements
 
+from .deletion import EXISTING_QUEUES
 from .pauses import IS_OPEN
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, NOW, READY
 
@@ -74,7 +75,7 @@ def _age_of_first(which: str, state: int = READY) -> str:
 
 
 STATEMENTS: Final = Statements(
-    queues="SELECT name FROM queues ORDER BY name",
+    queues=EXISTING_QUEUES,
     figures=f"""
 WITH wanted AS (SELECT * FROM queues WHERE name IN (SELECT value FROM json_each(?1))),
 places AS (SELECT value AS place FROM json_each('{list(range(100))}')),

@@ -19,7 +19,7 @@ from postroom.brokers.questions import Unconfirmed
 from postroom.core.queues.roles import has_flows
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.searched_rows import kept_rows
-from postroom.operate.queue_names import known_queues
+from postroom.operate.queue_names import known_queues_with
 
 from . import dead
 from .cancel import cancel_waiting_event, cancel_waiting_events
@@ -120,7 +120,7 @@ def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
     """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows are cancelled
     one by one, because they need more than the deletion of an event."""
-    with_flows = has_flows(queue, known_queues(broker))
+    with_flows = has_flows(queue, known_queues_with(broker, queue))
     number = 0 if with_flows else cancel_waiting_events(broker, queue, partial(_is_marked, queue, marks))
     if number < len(marks):
         for event_id in _waiting(broker, queue, marks, with_flows):

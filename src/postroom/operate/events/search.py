@@ -34,7 +34,7 @@ from postroom.extensions.flows.searching import in_kept, starting_event
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.searched_rows import Kept, kept_rows
 from postroom.extensions.results.states import FlowState
-from postroom.operate.queue_names import known_queues
+from postroom.operate.queue_names import known_queues_with
 
 from . import flows
 from .abbreviations import abbreviates
@@ -142,7 +142,7 @@ def search_events(
 ) -> SearchResult:
     """Searches for about ``seconds`` at most, and returns up to ``limit`` hits of each state. ``keep`` is called with
     every hit, and says whether it counts. Raises BrokerError if the broker is unavailable."""
-    until, names = time.monotonic() + seconds, known_queues(broker)
+    until, names = time.monotonic() + seconds, known_queues_with(broker, query.queue)
     queues = [query.queue] if query.queue else names
     if has_flows(query.queue, names) and steps_queue(query.queue) in names and not query.event:
         queues.append(steps_queue(query.queue))  # a flow's parallel steps are a part of it

@@ -1,0 +1,42 @@
+"""Finds a queue by its name, and deletes it with all its RabbitMQ queues and exchanges.
+
+Its bindings from ``delays.DUE`` to ``delays.KNOWN`` stay. A publisher with old code may still delay an event for it,
+which RabbitMQ would drop without them."""
+
+from contextlib import suppress
+
+from . import starts, topology
+from .amqp.connection import Connection, NotPermitted
+from .declaring import flush
+
+
+async def has_queue(connection: Connection, queue: str) -> bool:
+    """Recognises a queue by its dead-letter queue, which shards, delay queues and other programs' queues lack."""
+    if queue.isprintable() and len(queue.encode()) <= topology.MAX_NAME_SIZE:
+        with suppress(NotPermitted):
+            return await connection.counts(topology.dead(queue)) is not None
+    return False
+
+
+async def delete_queue(connection: Connection, queue: str) -> bool:
+    """Implements ``Broker.delete_queue``. It counts first, because quorum queues have no conditional deletion."""
+    targets = [queue]
+    if await connection.counts(topology.members(queue)) is not None:
+        targets = [*topology.shards(queue), queue]
+    # A queue by which others are found comes after them, so that an interrupted deletion can be repeated.
+    names = [*map(topology.urgent, targets), *targets, topology.members(queue), topology.dead(queue)]
+    for name in names:
+        if await connection.counts(name) not in (None, (0, 0)):
+            return False
+    async with await connection.channel() as channel:
+        await channel.call("exchange_delete", exchange=topology.marker(queue))
+        for name in (starts.stream_of(queue), *names):
+            await channel.call("queue_delete", queue=name)
+            connection.on_progress()
+        await flush(channel)
+    return True
+
+
+async def delete_stream(connection: Connection, stream: str) -> None:
+    async with await connection.channel() as channel:
+        await channel.call("queue_delete", queue=stream)

@@ -1,0 +1,94 @@
+"""Finds and removes what a renamed or deleted job or flow has left in the broker."""
+
+import sys
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.formatting import counted
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import MissingQueue
+from postroom.brokers.questions import ANSWER_TIMEOUT
+from postroom.core.consumer.schedule_publisher import stream_of
+from postroom.core.queues import registry
+from postroom.core.queues.deleted_events import DeletedEvents
+from postroom.errors import PostroomError, UnknownQueue
+from postroom.extensions.results.flow_rows import count_by_state, flow_rows_beside
+from postroom.extensions.results.states import NOT_ENDED
+from postroom.operate.queue_names import with_flow_queues
+
+from .cancel import purge_dead_letters, purge_queue
+
+_IN_USE: Final = "a worker still serves the queue {!r}: deploy the code without it, or stop that worker"
+
+
+class Leftovers(Struct):
+    """The ``queues`` of a former job or flow, beginning with its own, and what they hold."""
+
+    queues: list[str]
+    events: int = 0
+    dead_letters: int = 0
+    flows: int = 0
+
+    def __str__(self) -> str:
+        flows = f", {counted(self.flows, 'unfinished flow')}" if self.flows else ""
+        letters = counted(self.dead_letters, "dead letter")
+        return f"{', '.join(self.queues)} with {counted(self.events, 'job')}{flows} and {letters}"
+
+
+def find_leftovers(broker: Broker, queue: str) -> Leftovers:
+    """Changes nothing. Raises PostroomError if the queue does not exist, is declared, or has a worker."""
+    if any(declared.name == queue for declared in registry.queues()):
+        raise PostroomError(
+            f"the application still declares the queue {queue!r}: delete it from the code first, or only empty it "
+            f"with postroom purge_queue {queue}"
+        )
+    if not broker.has_queue(queue) and queue not in broker.without_queue():
+        raise UnknownQueue(f"there is no queue {queue!r}")
+    leftovers = Leftovers(with_flow_queues(broker, queue))
+    for name in leftovers.queues:
+        _count(broker, name, leftovers)
+    # The figures may lack a worker that is stopping, or whose queue is paused.
+    if reports := broker.reports(dict.fromkeys(leftovers.queues, 0), ANSWER_TIMEOUT):
+        raise PostroomError(_IN_USE.format(reports[0].queue))
+    if (stored := flow_rows_beside(broker, queue)) is not None:
+        leftovers.flows = sum(count_by_state(stored.table, [queue], list(NOT_ENDED)).get(queue, {}).values())
+    return leftovers
+
+
+def _count(broker: Broker, queue: str, leftovers: Leftovers) -> None:
+    if not broker.counts_exactly and broker.delayed():
+        leftovers.events += len(broker.peek_delayed(queue, sys.maxsize))
+    try:
+        figures = broker.figures(queue)
+    except MissingQueue:
+        return
+    if figures.consumers:
+        raise PostroomError(_IN_USE.format(queue))
+    leftovers.events += figures.ready + (figures.delayed or 0)
+    leftovers.dead_letters += figures.dead
+
+
+def remove_leftovers(broker: Broker, leftovers: Leftovers) -> None:
+    """Deletes the queues with all that they hold. The history and the results stay until they expire. It can be
+    repeated after an interruption. Raises PostroomError if a queue is used meanwhile."""
+    broker.delete_stream(stream_of(leftovers.queues[0]))  # An account that may not delete fails before any job goes.
+    for queue in leftovers.queues:
+        _empty(broker, queue)
+    for queue in reversed(leftovers.queues):
+        if not broker.delete_queue(queue):
+            raise PostroomError(
+                f"the queue {queue!r} was emptied but not removed, because it has a new job or a worker: stop the "
+                "code that still uses it, and try again"
+            )
+
+
+def _empty(broker: Broker, queue: str) -> None:
+    broker.declare(queue)  # Only its delayed events or its dead letters may be left.
+    if not broker.deletes_events:  # A purge would leave the delayed events.
+        with DeletedEvents(broker, queue, "its queue was purged") as deleted:
+            broker.cancel_many(queue, lambda event: True, deleted.add)
+    purge_queue(broker, queue)
+    purge_dead_letters(broker, queue)
+    if (stored := flow_rows_beside(broker, queue)) is not None:
+        stored.forget_flows(*NOT_ENDED)
