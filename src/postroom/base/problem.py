@@ -7,8 +7,8 @@ from urllib.parse import quote
 
 from msgspec import Struct, field, structs
 
-from .formatting import clipped, first_line
 from .policy.checks import CheckState, Level
+from .policy.error_groups import headline
 from .policy.failures import MAX_ERRORS
 
 BACKLOGS: Final = frozenset({CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY})
@@ -92,5 +92,5 @@ class Problem(Struct, frozen=True):
 def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:
     """Returns a copy of the problem with the most frequent errors in ``errors`` and ``error``. The argument maps each
     error's ``signature`` to its count."""
-    frequent = tuple(clipped(first_line(error), 300) for error, _ in Counter(errors).most_common(MAX_ERRORS) if error)
+    frequent = tuple(headline(error) for error, _ in Counter(errors).most_common(MAX_ERRORS) if error)
     return structs.replace(problem, error=frequent[0] if frequent else "", errors=frequent)

@@ -189,7 +189,26 @@ def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatc
         await writer.finish()
 
     asyncio.run(consume())
-    assert sum(record.queues["q"].consumed for record in broker.records) == 3
+    assert sum(record.queues["q"].consumed for record in broker.records if record.queues) == 3
+
+
+def test_an_idle_worker_reports_that_it_lives_and_that_it_stops(monkeypatch):
+    monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
+    monkeypatch.setattr(metrics, "HEARTBEAT_INTERVAL", 0.05)
+    broker = Away()
+    broker.back = True
+
+    async def idle():
+        writer = metrics.MetricsWriter(broker, metrics.Metrics())
+        writing = asyncio.create_task(writer.run())
+        async with asyncio.timeout(PATIENCE):
+            while not broker.records:
+                await asyncio.sleep(0.01)
+        writing.cancel()
+        await writer.finish()
+
+    asyncio.run(idle())
+    assert {record.stopped for record in broker.records} == {False, True}
 
 
 def test_an_executor_of_many_queues_counts_only_for_a_few():

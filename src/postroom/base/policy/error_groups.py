@@ -6,6 +6,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
+from postroom.base.formatting import clipped, first_line
 from postroom.base.text.identifiers import without_identifiers
 
 MAX_LENGTH: Final = 1000
@@ -34,6 +35,16 @@ def signature(error: str, step: str = "") -> str:
     end = found.end() if (found := re.match(_CLASS, error)) else 0
     message = re.sub(_OPEN_QUOTE, "…", without_identifiers(error[end:], "…"))
     return in_step(step, error[:end] + re.sub(_LIST, "…", message))
+
+
+def example(error: str, step: str = "") -> str:
+    """Returns the ``headline`` of an error with the values that its ``signature`` leaves out."""
+    return headline(in_step(step, raised(error)))
+
+
+def headline(error: str) -> str:
+    """Returns as much of an error or a signature as a problem shows."""
+    return clipped(first_line(error), 300)
 
 
 def in_step(step: str, error: str) -> str:

@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, structs
 
-from .error_groups import signature
+from .error_groups import example, signature
 from .retry import MAX_NEWER_CODE_DELAY
 
 MANY: Final = 3
@@ -72,6 +72,7 @@ class RecentAttempts(Struct, frozen=True, omit_defaults=True):
     streak: int = 0
     names: dict[str, int] = {}
     steps: dict[str, int] = {}
+    examples: dict[str, str] = {}  # the latest error for each of ``errors``; only for those who may see payloads
 
 
 class Expiries(Struct, frozen=True):
@@ -221,12 +222,15 @@ class Failures:
                 break
             total = _Bucket(bucket.began, total.consumed + bucket.consumed, total.failed + bucket.failed)
         failures = [each for each in self._errors if each.at >= total.began]
+        errors = _most_frequent([Counter(signature(each.error, each.step) for each in failures)])
+        latest = {signature(each.error, each.step): each for each in failures}
         return RecentAttempts(
             seconds=now - total.began,
             consumed=total.consumed,
             failed=total.failed,
             events=len({each.event for each in failures}),
-            errors=_most_frequent([Counter(signature(each.error, each.step) for each in failures)]),
+            errors=errors,
+            examples={group: example(latest[group].error, latest[group].step) for group in errors},
             quiet=now - self._errors[-1].at if self._errors else FORGET_AFTER,
             streak=self._streak,
             names=_most_frequent([Counter(each.name for each in failures)]),
@@ -257,7 +261,9 @@ def to_store(report: FailureReport) -> FailureReport:
     reach the stream that stores it."""
     if report.is_clean:
         return FailureReport(report.consumed)
-    return structs.replace(report, newer=None, retries=[], recent=structs.replace(report.recent, errors={}))
+    return structs.replace(
+        report, newer=None, retries=[], recent=structs.replace(report.recent, errors={}, examples={})
+    )
 
 
 def remainder(stored: FailureReport, age: float, succeeded: float, successes: int) -> FailureReport:

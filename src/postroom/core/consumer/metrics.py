@@ -1,5 +1,5 @@
 """Collects this consumer's metrics, and appends a record to ``metrics.stream`` for each minute with activity or
-a backlog.
+a backlog. It also appends one as a heartbeat and at its shutdown, so that a consumer that has died can be recognised.
 
 ``operate/health/metrics.py`` reads them. A failed append is retried, and never delays an event.
 """
@@ -42,6 +42,7 @@ log = logging.getLogger("postroom")
 
 APPEND_INTERVAL: Final = 5.0
 APPEND_TIMEOUT: Final = 2.0
+HEARTBEAT_INTERVAL: Final = 300.0  # seconds after which an idle consumer appends a record without counts
 MAX_DETAILED_SIZE: Final = 11_000  # bytes above which a record leaves out its finer histograms
 ALWAYS_COUNTED: Final = 10  # how many of an executor's queues count its start and death even while they are idle
 WARN_AFTER: Final = 600.0  # seconds without a successful append before a warning is logged
@@ -171,7 +172,7 @@ class MetricsWriter:
         """Appends the remaining metrics at shutdown, unless the broker is unavailable."""
         self._metrics.minute = 0
         if not self._failing:
-            self._take(time.time(), {})
+            self._take(time.time(), {}, stopped=True)
             await self._append()
 
     async def _backlog(self) -> dict[str, Backlog]:
@@ -182,13 +183,18 @@ class MetricsWriter:
         self._measured = minute
         return await measure_backlog(self._broker, self._reports(), self._metrics.counts)
 
-    def _take(self, now: float, backlog: dict[str, Backlog]) -> None:
-        if (record := self._metrics.take_counts(backlog, now)) is not None:
+    def _take(self, now: float, backlog: dict[str, Backlog], *, stopped: bool = False) -> None:
+        record = self._metrics.take_counts(backlog, now)
+        if record is None:
+            if not stopped and time.monotonic() - self._succeeded < HEARTBEAT_INTERVAL:
+                return
+            record = MetricsRecord(socket.gethostname(), os.getpid(), now, {}, release=self._metrics.release)
+        record.stopped = stopped
+        body = msgspec.json.encode(record)
+        if len(body) > MAX_DETAILED_SIZE:
+            record.timings = {}
             body = msgspec.json.encode(record)
-            if len(body) > MAX_DETAILED_SIZE:
-                record.timings = {}
-                body = msgspec.json.encode(record)
-            self._waiting.append(Message(new_id(), body, {}, time.time()))
+        self._waiting.append(Message(new_id(), body, {}, time.time()))
 
     async def _append(self) -> None:
         """Appends the waiting records, and keeps them for the next call if that fails."""

@@ -120,3 +120,4 @@ class MetricsRecord(Struct, omit_defaults=True):
     timings: dict[str, Timings] = {}
     backlog: dict[str, Backlog] = {}
     flows: dict[str, EndedFlows] = {}
+    stopped: bool | None = None  # whether it is the last record of a clean shutdown; None up to release 0.6

@@ -1,4 +1,4 @@
-"""The page that lists the consumers, with their executors and the events that they run."""
+"""The page that lists the consumers, with their executors and the events that they run, and those that are gone."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -8,27 +8,31 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, per_second, progress
+from postroom.base.formatting import UNKNOWN, per_second, progress, some_of
 from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
 from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.metrics import ALL_QUEUES, AttemptCounts, MetricsReader
+from postroom.operate.health.metrics import ALL_QUEUES, AttemptCounts, MetricsReader, Sighting
 
 from .calls import call_of
 from .groups import group_queues
 from .page import answer, may_change, may_see_payloads, page
 from .releases import outcome_numbers
 from .rows import BUSY_RATE
-from .watch import watch
+from .watch import Snapshot, watch
 
 MAX_CONSUMERS: Final = 200
 MAX_RUNNING: Final = 100
+MAX_FORMER: Final = 20
 MAX_COMPARED: Final = 10
 MAX_QUEUES: Final = 6
 """How many of a consumer's queues are named."""
+
+_ENDINGS: Final = {False: ("critical", "lost"), True: ("neutral", "stopped"), None: ("neutral", "gone")}
+"""The level and the status of a former consumer, by ``Sighting.stopped``."""
 
 
 @page()
@@ -46,6 +50,7 @@ def consumers(request: HttpRequest) -> HttpResponse:
         "silenced": snapshot.listing.silenced,
         **consumer_rows(states, watch().history, group.queues if group else [wanted or ALL_QUEUES]),
         **running_events(states, request.user, MAX_RUNNING),
+        **_former_consumers(snapshot, watch().history),
         "at": snapshot.at,
     }
     return answer(request, "consumers", f"Workers of {wanted}" if wanted else "Workers", context)
@@ -100,11 +105,11 @@ def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
         level, status = ("running", "active") if running or rate >= BUSY_RATE else ("neutral", "idle")
     busiest = sorted(reports, key=lambda each: (-each.done, each.queue))
     queues = list(dict.fromkeys(owning_queue(report.queue) for report in busiest))
-    process, _, host = name.rpartition(" on ")  # such as "consumer mails (pid 7) on web-1"
+    host, process = _host_and_process(name)
     return {
         "name": name,
         "host": host,
-        "process": process.rpartition("(")[2].removesuffix(")"),
+        "process": process,
         "level": level,
         "status": status,
         "remark": " ".join(remarks),
@@ -120,6 +125,39 @@ def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
             (each, _megabytes(each.memory), _megabytes(each.growth * 60) if each.growth else "")
             for each in sorted(executors, key=lambda each: (-each.growth, each.pid))
         ],
+    }
+
+
+def _host_and_process(name: str) -> tuple[str, str]:
+    process, _, host = name.rpartition(" on ")  # such as "consumer mails (pid 7) on web-1"
+    return host, process.rpartition("(")[2].removesuffix(")")
+
+
+def _former_consumers(snapshot: Snapshot, history: MetricsReader) -> dict[str, Any]:
+    """Returns the template context for the consumers of the last day that are gone, with the lost ones first. It
+    covers all queues, because the records of a consumer with many queues do not name the idle ones."""
+    listed = {report.consumer for state in snapshot.listing.queues for report in state.reports}
+    former = _without(history.sightings(), listed)
+    if not all(seen.stopped for seen in former):
+        # A snapshot may lack a consumer that is stopping, or whose queues are paused.
+        answers = watch().answers.get()
+        former = [seen for seen in _without(former, answers.consumers) if seen.stopped or seen.at < answers.asked_at]
+    former.sort(key=lambda seen: seen.stopped is not False)
+    return {"former": [_former_consumer(seen) for seen in former[:MAX_FORMER]], "former_count": len(former)}
+
+
+def _without(sightings: list[Sighting], consumers: set[str]) -> list[Sighting]:
+    present = set(map(_host_and_process, consumers))
+    return [seen for seen in sightings if (seen.host, f"pid {seen.pid}") not in present]
+
+
+def _former_consumer(seen: Sighting) -> dict[str, Any]:
+    level, status = _ENDINGS[seen.stopped]
+    return {
+        "seen": seen,
+        "level": level,
+        "status": status,
+        "queues": some_of(sorted(set(map(owning_queue, seen.queues)))),
     }
 
 

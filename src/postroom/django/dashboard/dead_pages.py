@@ -74,7 +74,7 @@ def _reason(group: LetterGroup, payloads: bool) -> str:
 def _dead_numbers(queue: str | None = None) -> dict[str, int]:
     """Counts the dead letters of ``queue`` and its flow's steps, or of each queue.
     Raises PostroomError if the broker is unavailable."""
-    snapshot = watch().snapshot.get()
+    snapshot = watch().snapshot_with(queue)
     if snapshot.away:
         raise PostroomError(snapshot.away)
     states = [state for state in snapshot.listing.queues if queue in (None, state.queue, owning_queue(state.queue))]

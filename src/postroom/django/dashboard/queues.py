@@ -37,7 +37,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
     """Shows one queue. A POST pauses, resumes or purges it, or stops a running event."""
     if request.method == "POST":
         return _change(request, queue)
-    snapshot, history, links = watch().snapshot.get(), watch().history, Links()
+    snapshot, history, links = watch().snapshot_with(queue), watch().history, Links()
     if snapshot.away:
         raise PostroomError(snapshot.away)
     states = {each.queue: each for each in snapshot.listing.queues}

@@ -1,6 +1,6 @@
 """Builds the rows and sentences that the dashboard shows for problems and queues."""
 
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -149,6 +149,9 @@ def _problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[str, A
     errors = problem.errors or ([problem.error] if problem.error else [])
     queues = problem.queues or [problem.queue]
     payloads = bool(problem.private or errors) and all(may_see_payloads(user, queue) for queue in queues)
+    if payloads:
+        examples = ChainMap(*(snapshot.error_examples.get(queue, {}) for queue in queues))
+        errors = [examples.get(error, error) for error in errors]
     offered = remedies(problem, snapshot, user)
     return {
         "problem": problem,

@@ -14,10 +14,11 @@ from postroom.base.problem import Problem
 from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
-from postroom.operate.health.listing import QueueListing, list_queues
+from postroom.operate.health.listing import REPORT_TIMEOUT, QueueListing, list_queues
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder, by_cause
 from postroom.operate.import_application import describe_import_error
+from postroom.operate.queue_names import known_queues, with_flow_queues
 
 from .background import Refreshed
 from .dead_letters import DeadLetters
@@ -46,6 +47,15 @@ class Snapshot(Struct, frozen=True):
     not_checked: str = ""
     delayed: dict[str, DelayedCounts] = {}
     problems_by_queue: list[Problem] = []
+    error_examples: dict[str, dict[str, str]] = {}
+    """See ``ProblemFinder.error_examples``."""
+
+
+class Answers(Struct, frozen=True):
+    """The names of all consumers that have answered. ``asked_at`` is a Unix time, or 0 if they cannot be asked."""
+
+    consumers: set[str]
+    asked_at: float
 
 
 class Watch:
@@ -55,26 +65,52 @@ class Watch:
         self._every = REFRESH_INTERVAL if broker.polls_cheaply else REMOTE_REFRESH_INTERVAL
         self.snapshot = Refreshed(self._read, self._every, PAGE_TIMEOUT)
         """The state of all queues, a few seconds old at most if the broker answers in time."""
+        self.answers = Refreshed(self._ask_everyone, self._every, PAGE_TIMEOUT)
         self.dead = DeadLetters(broker)
         self._workers: Problem | None = _load_handlers()
         self._finder = ProblemFinder(broker)
         self._delayed = DelayedCounter(broker)
         self._finding = threading.Lock()
+        self._unlisted: set[str] = set()
+
+    def snapshot_with(self, queue: str | None) -> Snapshot:
+        """Returns a snapshot that has this queue if it exists. RabbitMQ finds that of a former job only by its name,
+        so it is watched from now on, until it is deleted. Raises BrokerError."""
+        snapshot = self.snapshot.get()
+        if not queue or snapshot.away or self.broker.lists_queues:
+            return snapshot
+        if any(state.queue == queue for state in snapshot.listing.queues) or not self.broker.has_queue(queue):
+            return snapshot
+        self._unlisted.update(with_flow_queues(self.broker, queue))
+        self.snapshot.forget()
+        return self.snapshot.get()
 
     def forget(self, queue: str) -> None:
         """Invalidates the cache after a change to this queue."""
         self.snapshot.forget()
         self.dead.forget(queue)
 
+    def _ask_everyone(self) -> Answers:
+        asked_at = time.time()
+        queues = {queue for seen in self.history.sightings() for queue in seen.queues}
+        try:
+            queues.update(known_queues(self.broker))
+            reports = self.broker.reports(dict.fromkeys(queues, 0), REPORT_TIMEOUT, everyone=True)
+        except PostroomError:
+            return Answers(set(), 0.0)
+        return Answers({report.consumer for report in reports}, asked_at)
+
     def _read(self) -> Snapshot:
         away, listed = "", QueueListing([], None)
         try:
-            listed = list_queues(self.broker, [], [], age=self._every, flows=True)
+            listed = list_queues(self.broker, [], [], age=self._every, flows=True, unlisted=self._unlisted.copy())
+            self._unlisted -= {state.queue for state in listed.queues if not (state.figures or state.error)}
         except PostroomError as error:
             away = str(error)
         try:
             with self._finding:  # after ``forget``, two reads may overlap
                 problems = self._finder.find_by_queue(None if away else listed)
+                error_examples = self._finder.error_examples(listed)
                 delayed = self._delayed.count(listed.queues)
         finally:
             connections.close_all()  # this thread's, which may have counted flows
@@ -90,6 +126,7 @@ class Watch:
             not_checked="" if first or problems else self._finder.not_checked(),
             delayed=delayed,
             problems_by_queue=[*first, *problems],
+            error_examples=error_examples,
         )
 
 

@@ -117,16 +117,18 @@ def list_queues(
     age: float = 0.0,
     everyone: bool = False,
     flows: bool = False,
+    unlisted: Collection[str] = (),
 ) -> QueueListing:
     """Returns the state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in
     the outboxes. ``age``: how many seconds old the figures may be. ``everyone``: whether to wait for stopping
-    consumers too, as in ``Broker.reports``. ``flows``: whether to count the flows that wait.
+    consumers too, as in ``Broker.reports``. ``flows``: whether to count the flows that wait. ``unlisted``: further
+    queues that count as known.
 
     Raises BrokerError if nothing waits in the outboxes either, UnknownQueue, and PostroomError if no queue is
     known."""
     waits = waiting_by_queue(outboxes)
     try:
-        listed = _of_broker(broker, queues, waits, age, everyone)
+        listed = _of_broker(broker, queues, waits, age, everyone, unlisted)
     except BrokerError as error:
         if not waits:
             raise
@@ -140,12 +142,17 @@ def list_queues(
 
 
 def _of_broker(
-    broker: Broker, queues: list[str], waits: dict[str, Waiting], age: float, everyone: bool
+    broker: Broker,
+    queues: list[str],
+    waits: dict[str, Waiting],
+    age: float,
+    everyone: bool,
+    unlisted: Collection[str],
 ) -> QueueListing:
     for queue in queues:
         if queue not in waits:
             require_queue(broker, queue)
-    names = queues or sorted({*known_queues(broker), *waits})
+    names = queues or sorted({*known_queues(broker), *waits, *unlisted})
     # Asked first: if the broker is away, this waits for one deadline instead of one per queue.
     delayed = broker.delayed(age)
     if not names and not broker.lists_queues:

@@ -36,6 +36,8 @@ ALL_QUEUES: Final = ""
 """Stands for all queues together."""
 MAX_RELEASES: Final = 50
 """Releases of each queue."""
+MAX_SIGHTINGS: Final = 2000
+"""How many consumers are remembered."""
 ROLLBACK_AFTER: Final = 300.0
 """Seconds without a record, after which a release that another one has followed counts as deployed again."""
 RETRY_INTERVAL: Final = 2.0
@@ -143,6 +145,19 @@ _NOTHING: Final = Interval()
 ConsumerId = tuple[str, int]
 """A consumer's host and process id."""
 
+
+class Sighting(msgspec.Struct, frozen=True):
+    """When a consumer appended its latest record. ``queues`` are those that it has last reported on, and ``stopped``
+    is as in ``MetricsRecord``."""
+
+    host: str
+    pid: int
+    at: float
+    release: str
+    queues: tuple[str, ...]
+    stopped: bool | None
+
+
 V = TypeVar("V")
 
 
@@ -237,6 +252,12 @@ class MetricsReader:
                         found[consumer].add_outcomes(outcomes)
         return dict(found)
 
+    def sightings(self) -> list[Sighting]:
+        """Returns the consumers of the last day, the most recently seen first."""
+        since = time.time() - DAY
+        with self._lock:
+            return [seen for seen in reversed(self._numbers.last_hour.sightings.values()) if seen.at > since]
+
     def attempts_of_hour(self) -> dict[str, int]:
         """Returns how many attempts each queue has had in the last hour."""
         found: defaultdict[str, int] = defaultdict(int)
@@ -298,6 +319,7 @@ class _ReadRecord(msgspec.Struct):
     release: str = ""
     timings: dict[str, Timings] = {}
     backlog: dict[str, Backlog] = {}
+    stopped: bool | None = None
 
 
 class _BatchKey(msgspec.Struct, frozen=True):
@@ -319,6 +341,7 @@ class _Numbers:
         self.minutes = _Steps(60, 60, Interval)
         self.quarters = _Steps(900, 96, Interval)
         self.consumers = _Steps(60, 60, dict[ConsumerId, Outcomes])
+        self.sightings: dict[ConsumerId, Sighting] = {}  # the most recent last
         self.hour_backlog = _Steps(60, 60, int)
         self.day_backlog = _Steps(900, 96, int)
         self._prefetched = _Steps(60, 2, dict[ConsumerId, int])
@@ -345,6 +368,7 @@ class _Numbers:
                 outcomes_of(named, name).add_outcomes(outcomes)
         if self._only_today:
             return
+        self._add_sighting(record, published)
         self._add_backlog(record, self.day_backlog.at(record.at))
         if is_recent:
             self._add_backlog(record, self.hour_backlog.at(record.at))
@@ -381,6 +405,18 @@ class _Numbers:
         release = self._release(queue, self._batch_key.release, first)
         release.latest = max(release.latest, latest)
         release.add_outcomes(interval)
+
+    def _add_sighting(self, record: _ReadRecord, published: float) -> None:
+        consumer = record.host, record.pid
+        queues = tuple(record.backlog or record.queues)
+        stopped = record.stopped
+        if (previous := self.sightings.pop(consumer, None)) is not None:
+            queues = queues or previous.queues
+            if stopped is None:  # The record of cut-off events may follow the last one.
+                stopped = previous.stopped
+        self.sightings[consumer] = Sighting(*consumer, published, record.release, queues, stopped)
+        if len(self.sightings) > MAX_SIGHTINGS:
+            del self.sightings[next(iter(self.sightings))]
 
     def _add_consumer(self, record: _ReadRecord) -> None:
         consumer = record.host, record.pid

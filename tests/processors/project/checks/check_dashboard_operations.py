@@ -19,6 +19,7 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import ConsumerReport, ExecutorReport, Running
 from postroom.base.problem import Problem
 from postroom.base.settings import HistoryOptions
+from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
@@ -164,6 +165,39 @@ def test_consumers_show_their_memory_release_and_events(
     assert "1 of 4" in page
     for hidden in ("ada@", "payload of", "in order", 'name="stop"'):
         assert hidden not in page
+
+
+def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    broker().declare("orders")
+    for pid, ago, stopped in ((4001, 7200, False), (4002, 90, False), (4003, 60, True), (4004, 30, False)):
+        at = time.time() - ago
+        record = MetricsRecord("web-1", pid, at, {"orders": Counts(1)}, stopped=stopped)
+        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
+    alive = ConsumerReport("consumer all (pid 4004) on web-1", "orders", 99, 1, None, 0, 0, 0, None, None)
+    # It is stopping, so only a question that waits for everyone finds it.
+    monkeypatch.setattr(type(broker()), "reports", lambda *_, everyone=False: [alive] if everyone else [])
+    assert watch().history.wait(PATIENCE)
+    former = text(staff, "/queues/consumers/").partition("Former workers")[2]
+    rows = re.findall(r"web-1 <span[^>]*>(\w+)</span><small>pid (\d+)", former)
+    assert rows == [("lost", "4002"), ("lost", "4001"), ("stopped", "4003")]
+    assert "2 h" in former
+
+
+def test_the_overview_shows_a_whole_error_to_those_who_may_see_payloads(root: Client, staff: Client) -> None:
+    letter = Message(new_id(), b"{}", {h.REASON: "it failed: KeyError: 'postcode'"}, time.time())
+    broker().queue("stocktaking").dead.append(letter)
+    assert "KeyError: 'postcode'" in unescape(text(root, "/queues/"))
+    assert "KeyError" in text(staff, "/queues/")
+    assert "postcode" not in text(staff, "/queues/")
+    assert "postcode" not in str(watch().snapshot.get().problems)
+
+
+def test_a_queue_that_the_broker_cannot_list_has_a_page(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(type(broker()), "lists_queues", False)
+    monkeypatch.setattr(type(broker()), "queues", lambda _: [])
+    monkeypatch.setattr(type(broker()), "has_queue", lambda _, queue: queue == "renamed")
+    assert staff.get("/queues/queue/renamed/").status_code == 200
+    assert staff.get("/queues/queue/misspelled/").status_code == 404
 
 
 def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from msgspec import structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.error_groups import headline
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -94,6 +95,15 @@ class ProblemFinder:
         if any(each.state is CheckState.NO_WRITES for each in found):
             found = [each for each in found if each.state not in WITHOUT_WRITES]
         return worst_first(found)
+
+    def error_examples(self, listed: QueueListing) -> dict[str, dict[str, str]]:
+        """Returns a real error for the ``errors`` of the problems that were last found, by queue and signature. These
+        may quote payloads, so they are no part of a problem, which alerts send and store."""
+        found = {}
+        for state in listed.queues:
+            sources = [*(report.recent.examples for report in state.failures), self._letters.examples(state.queue)]
+            found[state.queue] = {headline(group): error for source in sources for group, error in source.items()}
+        return found
 
     def of_missing_queues(self, listed: QueueListing) -> list[Problem]:
         """Returns a problem for each queue that did not exist when its delayed events became due."""

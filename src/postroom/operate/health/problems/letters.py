@@ -8,7 +8,8 @@ from msgspec import Struct, field, structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.culprits import dominant
-from postroom.base.policy.error_groups import signature
+from postroom.base.policy.error_groups import example, signature
+from postroom.base.policy.failures import MAX_ERRORS
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
@@ -33,13 +34,17 @@ class _Summary(Struct):
     at: float
     took: float = 0.0
     errors: Counter[str] = field(default_factory=Counter)
+    examples: dict[str, str] = field(default_factory=dict)  # the latest error of each signature
     names: Counter[str] = field(default_factory=Counter)
     steps: Counter[str] = field(default_factory=Counter)
     first: float | None = None
 
     def add(self, letter: Message) -> SweepAction:
         step = h.step_of(letter.headers)
-        self.errors[signature(h.text(letter.headers, h.REASON), step)] += 1
+        reason = h.text(letter.headers, h.REASON)
+        group = signature(reason, step)
+        self.errors[group] += 1
+        self.examples[group] = example(reason, step)
         self.steps[step] += 1
         if name := h.name_of(letter.headers):
             self.names[name] += 1
@@ -73,6 +78,13 @@ class Letters:
         shared = ("name", dominant({**summary.names, "": unnamed})), ("step", dominant(summary.steps))
         common = tuple((kind, value) for kind, value in shared if value)
         return with_errors(structs.replace(problem, what=what, since=summary.first, common=common), summary.errors)
+
+    def examples(self, queue: str) -> dict[str, str]:
+        """Returns an error for each of the most frequent signatures that ``explain`` has found in this queue."""
+        summary = self._summaries.get(queue)
+        if summary is None:
+            return {}
+        return {group: summary.examples[group] for group, _ in summary.errors.most_common(MAX_ERRORS)}
 
     def keep_only(self, queues: set[str]) -> None:
         """Drops the cached summaries of dead letters, except those of these queues."""
