@@ -7,8 +7,8 @@ from urllib.parse import quote
 
 from msgspec import Struct, field, structs
 
+from .formatting import clipped, first_line
 from .policy.checks import CheckState, Level
-from .policy.error_groups import headline
 from .policy.failures import MAX_ERRORS
 
 BACKLOGS: Final = frozenset({CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY})
@@ -94,3 +94,8 @@ def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:
     error's ``signature`` to its count."""
     frequent = tuple(headline(error) for error, _ in Counter(errors).most_common(MAX_ERRORS) if error)
     return structs.replace(problem, error=frequent[0] if frequent else "", errors=frequent)
+
+
+def headline(error: str) -> str:
+    """Returns as much of an error or a signature as a problem shows."""
+    return clipped(first_line(error), 300)

@@ -6,11 +6,11 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from postroom.base.formatting import clipped, first_line
 from postroom.base.text.identifiers import without_identifiers
 
 MAX_LENGTH: Final = 1000
 """The number of characters of an error that are compared."""
+MAX_EXAMPLE_LENGTH: Final = 400
 
 # The patterns are compiled at their first use, because every process imports this module.
 _BURIAL: Final = r"it failed: |all \d+ attempts failed, the last with "
@@ -38,13 +38,8 @@ def signature(error: str, step: str = "") -> str:
 
 
 def example(error: str, step: str = "") -> str:
-    """Returns the ``headline`` of an error with the values that its ``signature`` leaves out."""
-    return headline(in_step(step, raised(error)))
-
-
-def headline(error: str) -> str:
-    """Returns as much of an error or a signature as a problem shows."""
-    return clipped(first_line(error), 300)
+    """Returns the beginning of an error, with the values that its ``signature`` leaves out."""
+    return in_step(step, raised(error))[:MAX_EXAMPLE_LENGTH]
 
 
 def in_step(step: str, error: str) -> str:

@@ -9,8 +9,7 @@ from msgspec import structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import Bounds, CheckState, Level
-from postroom.base.policy.error_groups import headline
-from postroom.base.problem import BACKLOGS, Problem
+from postroom.base.problem import BACKLOGS, Problem, headline
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry
@@ -102,7 +101,9 @@ class ProblemFinder:
         found = {}
         for state in listed.queues:
             sources = [*(report.recent.examples for report in state.failures), self._letters.examples(state.queue)]
-            found[state.queue] = {headline(group): error for source in sources for group, error in source.items()}
+            found[state.queue] = {
+                headline(group): headline(error) for source in sources for group, error in source.items()
+            }
         return found
 
     def of_missing_queues(self, listed: QueueListing) -> list[Problem]:
