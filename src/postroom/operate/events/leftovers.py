@@ -57,7 +57,7 @@ def find_leftovers(broker: Broker, queue: str) -> Leftovers:
 
 
 def _count(broker: Broker, queue: str, leftovers: Leftovers) -> None:
-    if not broker.counts_exactly and broker.delayed():
+    if not broker.counts_exactly:
         leftovers.events += len(broker.peek_delayed(queue, sys.maxsize))
     try:
         figures = broker.figures(queue)
