@@ -133,7 +133,7 @@ class Previous:
         """The worker is silent, and the broker cannot look the event up."""
         self.silent_worker()
         figures = structs.replace(broker().figures(self.queue), in_hand=None)
-        self.patch("figures", lambda _: figures)
+        self.patch("all_figures", lambda _: {self.queue: figures})
         self.patch("unfinished", lambda queue, _: reported_unfinished(broker(), queue))
 
     def succeeded(self):
