@@ -8,8 +8,8 @@ name. The functions here evaluate only the annotation that is asked for.
 import inspect
 import sys
 from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any, ForwardRef, TypeVar, get_args, get_type_hints
+from types import SimpleNamespace, UnionType
+from typing import Annotated, Any, ForwardRef, TypeVar, Union, get_args, get_origin, get_type_hints
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -106,3 +106,15 @@ def _evaluated(annotation: Any, function: Callable[..., Any]) -> Any:
             if isinstance(metadata, ForwardRef):
                 _evaluated(metadata, function)
     return hint
+
+
+def alternatives(annotation: Any) -> list[Any]:
+    """Returns the members of a union, or else the annotation alone. Aliases and ``Annotated`` are resolved."""
+    for attribute in ("__value__", "__supertype__"):
+        if hasattr(annotation, attribute):
+            return alternatives(getattr(annotation, attribute))
+    if get_origin(annotation) is Annotated:
+        return alternatives(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, UnionType):
+        return [member for part in get_args(annotation) for member in alternatives(part)]
+    return [annotation]

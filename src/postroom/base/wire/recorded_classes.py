@@ -17,7 +17,7 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.annotations import field_hints, field_types
+from postroom.base.system.annotations import alternatives, field_hints, field_types
 from postroom.errors import DeclarationError
 
 from .codec import (
@@ -34,7 +34,7 @@ from .codec import (
 from .reply import WrongReply
 from .secret import is_secret_type
 from .stand_ins import has_stand_in
-from .values import UncheckedType, ValueType, alternatives, shape_of
+from .values import UncheckedType, ValueType, shape_of
 
 _CLASSES: Final = "classes"
 """The key that is added to a shape. Release 0.5 ignores it."""

@@ -4,9 +4,7 @@ from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any, Final, Literal, get_args, get_origin
 
-from postroom.base.system.annotations import field_hints
-
-from .values import alternatives
+from postroom.base.system.annotations import alternatives, field_hints
 
 _SCALARS: Final = (str, int, float, bool, type(None))
 _CONTAINER_MODULES: Final = ("builtins", "collections", "collections.abc")

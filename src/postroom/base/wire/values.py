@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path, PurePath
 from pkgutil import resolve_name
 from types import UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -179,18 +179,6 @@ def is_vague(annotation: Any) -> bool:
     inside = [each for each in get_args(annotation) if each not in (str, type(None))]
     is_container = get_origin(annotation) in (dict, list, Union, UnionType)
     return annotation in _VAGUE or (is_container and bool(inside) and all(map(is_vague, inside)))
-
-
-def alternatives(annotation: Any) -> list[Any]:
-    """Returns the members of a union, or else the annotation alone. Aliases and ``Annotated`` are resolved."""
-    for attribute in ("__value__", "__supertype__"):
-        if hasattr(annotation, attribute):
-            return alternatives(getattr(annotation, attribute))
-    if get_origin(annotation) is Annotated:
-        return alternatives(get_args(annotation)[0])
-    if get_origin(annotation) in (Union, UnionType):
-        return [member for part in get_args(annotation) for member in alternatives(part)]
-    return [annotation]
 
 
 ANY: Final = ValueType(Any)

@@ -6,9 +6,9 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from postroom.base.system.annotations import field_hints
+from postroom.base.system.annotations import alternatives, field_hints
 from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
-from postroom.base.wire.values import ValueType, alternatives
+from postroom.base.wire.values import ValueType
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 
 
