@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterator
+from enum import EnumType
 from importlib import import_module
 from typing import Any, get_args
 
@@ -64,6 +65,8 @@ def _parts(kind: Any, where: str) -> Iterator[tuple[str, kinds.Type]]:
 
 
 def _comes_from_json(cls: Any) -> bool:
+    if isinstance(cls, EnumType):  # msgspec decodes Django's choices, but its inspection misses their metaclass.
+        return True
     try:
         return is_built_by_hook(cls) or any(isinstance(value, cls) for value in _JSON)
     except TypeError:  # a protocol that does not support isinstance
