@@ -15,14 +15,15 @@ from uuid import UUID
 import msgspec
 import pytest
 from cryptography.fernet import Fernet
-from pydantic import BaseModel, HttpUrl, SecretStr
+from pydantic import BaseModel, HttpUrl, SecretStr, field_validator
 
-from postroom import Schedules, Secret, flow, job, queue_json_publish
+from postroom import Schedules, Secret, flow, job, notify_flow, queue_json_publish
 from postroom.base.wire.codec import with_models
+from postroom.base.wire.faithful import warn_once
 from postroom.base.wire.message import Message
 from postroom.cli.main import main
 from postroom.core.runtime import runtime
-from postroom.errors import DeclarationError, WrongPayload
+from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.operate.events.dead import find_dead_letters, replace_dead_letter
 from tests import long_runs
 
@@ -190,6 +191,39 @@ class Call:
 
         self.in_flow(replay)
 
+    def giving(self):
+        def give(run=None):
+            return self.values["first"]
+
+        give.__annotations__ = {"return": self.annotations["first"]}
+        give.__qualname__ = "give"
+        self.monkeypatch.setattr(sys.modules[__name__], "give", give, raising=False)
+        return give
+
+    def parallel_result(self):
+        give = self.giving()
+        self.in_flow(lambda run: arrived.append({"first": run.all(give)[0]}))
+
+    def result_of_job_as_step(self):
+        give = job(self.giving())
+        self.in_flow(lambda run: arrived.append({"first": run.step(give)}))
+
+    def child_result(self):
+        give = flow(self.giving())
+        self.in_flow(lambda run: arrived.append({"first": run.step(give)}))
+
+    def job_result(self):
+        give = job(keep_results=60)(self.giving())
+        arrived.append({"first": give.result(give.enqueue())})
+
+    def flow_result(self):
+        give = flow(self.giving())
+        arrived.append({"first": give.result(give.enqueue())})
+
+    def notification(self):
+        waiting = flow("outer")(lambda run: arrived.append({"first": run.wait_for("news")}))
+        notify_flow(waiting, waiting.enqueue(), "news", self.values["first"])
+
     def outcome(self, way):
         """Returns what has arrived, or the words of the refusal."""
         registry = runtime.current().registry
@@ -242,3 +276,98 @@ def test_a_wrong_value_is_refused_in_the_same_words_on_every_way(call_of, annota
     with suppress(DeclarationError):  # The flow fails when it uses plain JSON in place of a class.
         call.outcome("step_result")
     assert reason in caplog.text
+
+
+@dataclass
+class Payment:
+    order: int
+
+
+@dataclass
+class Declined(Payment):
+    reason: str
+
+
+class Approved(BaseModel):
+    by: str
+
+
+class Rejected(BaseModel):
+    by: str
+
+
+class Limited(Approved):
+    limit: int
+
+
+class Review(BaseModel):
+    verdict: Approved | Rejected
+
+
+class Price(BaseModel):
+    cents: int
+
+    @field_validator("cents")
+    @classmethod
+    def from_euros(cls, value):
+        return value * 100
+
+
+@dataclass
+class Weight:
+    grams: int
+
+    def __post_init__(self):
+        self.grams *= 1000
+
+
+UNFAITHFUL = {
+    "subclass": [(Payment, Declined(7, "no funds")), (Review, Review(verdict=Limited(by="ada", limit=3)))],
+    "union": [(Approved | Rejected, Rejected(by="ada")), (Review, Review(verdict=Rejected(by="ada")))],
+    "validator": [(Price, Price(cents=5)), (Weight, Weight(2))],
+}
+OF_ARGUMENTS = ["enqueue", "enqueue_many", "job_as_step", "schedule", "parallel_step", "flow_arguments"]
+OF_STEPS = ["step_result", "parallel_result", "result_of_job_as_step"]
+OF_RESULTS = ["child_result", "job_result", "flow_result"]
+
+
+def nested(chance, annotation, value):
+    for _ in range(chance.randrange(3)):
+        key_type, key = chance.choice(KEYS)
+        other_type, other = chance.choice(LEAVES)
+        forms = [
+            (list[annotation], [value, value]),
+            (annotation | None, value),
+            (dict[key_type, annotation], {key: value}),
+            (tuple[other_type, annotation], (other, value)),
+        ]
+        annotation, value = chance.choice(forms)
+    return annotation, value
+
+
+def verdict(call, way, caplog):
+    warn_once.cache_clear()
+    caplog.clear()
+    try:
+        outcome = call.outcome(way)
+        if outcome == described(call.values):
+            return "same"
+    except PostroomError as error:
+        outcome = str(error)
+    if isinstance(outcome, str):
+        return "refused" if "would be read as" in outcome or "would change" in outcome else outcome
+    return "warned" if "which arrives as" in caplog.text else "changed in silence"
+
+
+@pytest.mark.parametrize("seed", [*range(4), *SLOW_SEEDS])
+@pytest.mark.parametrize("kind", UNFAITHFUL)
+def test_no_value_changes_in_silence_on_any_way(call_of, caplog, kind, seed):
+    call = call_of({"first": nested(random.Random(seed), *UNFAITHFUL[kind][seed % 2])})
+    expected = {
+        **dict.fromkeys(OF_ARGUMENTS, ("warned" if kind == "subclass" else "refused",)),
+        **dict.fromkeys(OF_STEPS, ("refused" if kind == "validator" else "same",)),
+        **dict.fromkeys(OF_RESULTS, ("same", "refused")),
+        "notification": ("warned",),
+    }
+    verdicts = {way: verdict(call, way, caplog) for way in expected}
+    assert {way: found for way, found in verdicts.items() if found not in expected[way]} == {}, call.annotations

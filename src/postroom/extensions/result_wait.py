@@ -11,15 +11,16 @@ right after the commit of the last attempt.
 
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Final
 
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
+from postroom.base.wire.recorded_classes import recognize
 from postroom.base.wire.states import EventState, Outcome
-from postroom.base.wire.values import ValueType
+from postroom.base.wire.values import FINGERPRINT, ValueType
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import Route, broker, current, find_assignment, owning_queue, running, uncommitted
 
@@ -186,6 +187,9 @@ class ResultWait:
 
     def _value(self, stored: StoredOutcome) -> Any:
         if stored.error:
+            if FINGERPRINT in stored.error:
+                with suppress(NameError, DeclarationError, BadBody):
+                    return recognize(ValueType(type_hint(self._function, "return")), stored.row.body, stored.error)
             raise PostroomError(f"{self._what} is done, but {stored.error}")
         try:
             annotation = type_hint(self._function, "return")

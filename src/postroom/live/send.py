@@ -158,4 +158,4 @@ def check_audiences(audiences: Sequence[str]) -> None:
 
 @cache
 def _codec(kind: type) -> Codec[Any]:
-    return Codec(Any if kind in (dict, list, str, int, float, bool, type(None)) else kind)
+    return Codec(Any if kind in (dict, list, str, int, float, bool, type(None)) else kind, is_read_back=False)

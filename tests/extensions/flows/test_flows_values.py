@@ -136,8 +136,8 @@ def unreadable(_) -> "Unknown":  # noqa: F821
 @pytest.mark.parametrize("is_child", [False, True])
 def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postroom, is_child):
     @flow
-    def child(run, _) -> Paid | Declined:
-        return charge(0)
+    def child(run, _) -> list[Paid | Declined]:
+        return [charge(0)]
 
     @flow
     def sell(run, uses: bool):
@@ -405,8 +405,6 @@ def decide() -> Item | Refund:
     return Refund(number=1)
 
 
-def test_a_union_that_would_change_the_class_is_refused(postroom):
-    flow("shop")(lambda run: bool(run.step(decide)))
-    queue_json_publish("shop", None)
-    with pytest.raises(DeclarationError, match="Refund would be read as Item"):
-        postroom.drain()
+def test_a_member_of_a_union_keeps_its_class_although_another_one_fits(postroom):
+    flow("shop")(lambda run: type(run.step(decide)).__name__)
+    assert result_of(postroom, "shop") == "Refund"

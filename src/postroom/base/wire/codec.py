@@ -15,11 +15,11 @@ from typing import Any, Final, Generic, TypeVar, Union, cast, get_args, get_orig
 
 import msgspec
 
-from postroom.base.system.annotations import field_types
 from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
+from .faithful import Change, Kind, changes, has_fields, warn_once
 from .secret import MASK, Secret, class_mentions_secret, guard_masked, is_secret_type, mentions_secret, secrets_in
 
 P = TypeVar("P")
@@ -155,19 +155,30 @@ class BadBody(Exception):
     """A body is not JSON, or does not match the payload's type. The message says why."""
 
 
+class ConvertedTwice(BadBody):
+    """A value was validated in order to encrypt its secrets, and would change when its JSON is validated again."""
+
+    def __init__(self, change: Change, value: Any, body: bytes) -> None:
+        super().__init__(change.describe())
+        self.value = value
+        self.body = body
+
+
 class Codec(Generic[P]):
     """Encodes and decodes the payloads of one type.
 
     ``type`` may be ``dict``, a TypedDict, a dataclass, a ``msgspec.Struct``, any other type msgspec knows
     (https://jcristharif.com/msgspec/supported-types.html), a pydantic model, a list, dict or union of models, or
-    ``Any``. A model that would arrive as another one of its union is refused. An error names the field but not the
-    value, so it leaves out the message of the application's own validator.
+    ``Any``. An error names the field but not the value, so it leaves out the message of the application's own
+    validator. ``encode`` refuses a value that would change on its way, unless ``is_read_back`` is false because the
+    receiver uses the JSON itself.
 
     Raises DeclarationError when it is none of these.
     """
 
-    def __init__(self, type: Any) -> None:
+    def __init__(self, type: Any, *, is_read_back: bool = True) -> None:
         self.type = type
+        self._is_compared = is_read_back and type not in (Any, dict)
         self._pydantic = is_pydantic(type)
         self._contains_models = not self._pydantic and decoded_by_pydantic(type)
         if self._pydantic or self._contains_models:
@@ -197,10 +208,15 @@ class Codec(Generic[P]):
         try:
             if self._pydantic and isinstance(payload, self.type):
                 body = self._dump(payload)
+                arriving = self.decode(body)
             else:
                 body, arriving = self.round_trip(payload)
                 if self._contains_models and (declared := _as_declared(payload, arriving)) != payload:
                     body, _ = self.round_trip(declared)
+            # JSON has no NaN: msgspec writes null, which would arrive as something else than was sent.
+            loses_nan = b"null" in body and has_nan(payload)
+            if self._is_compared and not loses_nan and (found := changes(payload, arriving, self.type)):
+                check_argument(f"the payload for queue {queue!r}", found)
         except RecursionError:
             raise WrongPayload(f"the payload for queue {queue!r} {TOO_DEEP}, or it contains itself") from None
         except (BadBody, TypeError, ValueError, OverflowError) as error:
@@ -209,31 +225,27 @@ class Codec(Generic[P]):
             raise WrongPayload(
                 f"the payload for queue {queue!r} does not match {name_of(self.type)}: {reason}"
             ) from error
-        # JSON has no NaN: msgspec writes null, which would arrive as something else than was sent.
-        if b"null" in body and has_nan(payload):
+        if loses_nan:
             raise WrongPayload(f"the payload for queue {queue!r} holds NaN or infinity, which JSON cannot carry")
         return body
 
     def round_trip(self, value: Any) -> tuple[bytes, P]:
         """Returns a value's JSON, and what that decodes to. Raises what ``to_json`` raises, and BadBody if the value
-        does not fit the type or would arrive as another class of a union."""
+        does not fit the type."""
         encode = _encode_with_models if self._contains_models else to_json
         body = encode(value)
         arriving = self.decode(body)
-        if self._contains_models:
-            _check_classes(value, arriving, self._classes)
         if self.has_secrets and _has_plain_secrets(body, arriving):
             body = encode(arriving)
+            for change in changes(arriving, self.decode(body), self.type, is_validated=True):
+                if change.kind is Kind.CONTENT:
+                    raise ConvertedTwice(change, arriving, body)
         return body, arriving
 
     @cached_property
     def has_secrets(self) -> bool:
         """Whether the type has a secret at any depth."""
         return class_mentions_secret(self.type) if self._pydantic else mentions_secret(self.type)
-
-    @cached_property
-    def _classes(self) -> set[Any]:
-        return _classes_in(self.type)
 
     def decode(self, body: bytes) -> P:
         """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody, and
@@ -384,34 +396,15 @@ def _needs_pydantic(annotation: Any) -> bool:
     )
 
 
-def _classes_in(annotation: Any) -> set[Any]:
-    """Returns the models and dataclasses that an annotation names, also in the fields of a TypedDict."""
-    found, pending = set(), [annotation]
-    if hasattr(annotation, "__required_keys__"):
-        pending = field_types(annotation)
-    for part in pending:
-        part = getattr(part, "__value__", part)
-        if is_pydantic(part) or hasattr(part, "__dataclass_fields__"):
-            found.add(part)
-        pending += [inner for inner in get_args(part) if inner not in pending]
-    return found
-
-
-def _check_classes(sent: Any, arriving: Any, declared: set[Any]) -> None:
-    """Raises BadBody if an instance of a ``declared`` class arrives as another one with the same fields."""
-    if len(declared) < 2:
-        return
-    if isinstance(sent, dict) and isinstance(arriving, dict):
-        for key, value in sent.items():
-            _check_classes(value, arriving.get(key), declared)
-    elif isinstance(sent, list | tuple) and isinstance(arriving, list | tuple):
-        for sent_item, arriving_item in zip(sent, arriving, strict=False):
-            _check_classes(sent_item, arriving_item, declared)
-    elif {type(sent), type(arriving)} <= declared and not isinstance(sent, type(arriving)):
-        raise BadBody(
-            f"{type(sent).__name__} would be read as {type(arriving).__name__}: give each of them a Literal field "
-            "that tells them apart"
-        )
+def check_argument(subject: str, found: list[Change]) -> None:
+    """Raises BadBody for the changes of an argument. It only warns of an object that arrives as its annotated base
+    class or as plain JSON, because released programs rely on that."""
+    for change in found:
+        if change.kind in (Kind.OTHER_CLASS, Kind.CONTENT):
+            raise BadBody(change.describe())
+    for change in found:
+        if has_fields(change.sent):
+            warn_once(subject, type(change.sent).__name__, type(change.arriving).__name__)
 
 
 def _as_declared(sent: Any, arriving: Any) -> Any:

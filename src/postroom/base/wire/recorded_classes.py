@@ -31,10 +31,11 @@ from .codec import (
     parse,
     to_json,
 )
+from .faithful import fingerprint
 from .reply import WrongReply
 from .secret import is_secret_type
 from .stand_ins import has_stand_in
-from .values import UncheckedType, ValueType, shape_of
+from .values import FINGERPRINT, UncheckedType, ValueType, shape_of, with_attributes
 
 _CLASSES: Final = "classes"
 """The key that is added to a shape. Release 0.5 ignores it."""
@@ -63,7 +64,7 @@ class _Place(Struct, omit_defaults=True):
 def value_type(annotation: Any) -> ValueType:
     """Returns the type by which a step's result with this annotation is stored."""
     try:
-        return ValueType(annotation)
+        return ValueType(annotation, has_shape=True)
     except (DeclarationError, TypeError) as error:
         return RecordedClasses(annotation, str(error))
 
@@ -77,17 +78,17 @@ class RecordedClasses(ValueType):
     annotation."""
 
     def __init__(self, declared: Any, problem: str) -> None:
-        super().__init__(Any)
+        super().__init__(Any, has_shape=True)
         self.declared = declared
         self.problem = problem
         self._classes = _classes_in(declared)
 
-    def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
-        body, shape = super().encode(value, max_bytes, subject)
+    def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
+        body, shape = super()._encode(value, max_bytes, subject)
         try:
             if has_stand_in(value, self.declared):
                 value = from_plain_json(self, body)
-                body, shape = super().encode(value, max_bytes, subject)
+                body, shape = super()._encode(value, max_bytes, subject)
             place = self._place_of(value, max_bytes)
         except BadBody as error:
             raise WrongReply(f"{subject} does not fit the annotation {self.declared}: {error}") from error
@@ -119,7 +120,9 @@ class RecordedClasses(ValueType):
             if not isinstance(_type_of_class(cls), RecordedClasses):
                 return _Place(cls=cls.__qualname__)
             if types := _types_of_fields(cls):
-                shapes = {name: types[name].encode(getattr(value, name), max_bytes)[1] for name in types}
+                shapes = {
+                    name: types[name]._encode(getattr(value, name), max_bytes, "the result")[1] for name in types
+                }
                 return _Place(cls=cls.__qualname__, fields=shapes)
         if isinstance(value, Enum) and (place := _place_of_member(value)):
             return place
@@ -127,8 +130,8 @@ class RecordedClasses(ValueType):
             return None  # It is equal to its JSON.
         raise WrongReply(f"a {name_of(type(value))} in the result would arrive as plain JSON: {self.problem}")
 
-    def decode(self, body: bytes, shape: str) -> Any:
-        data = super().decode(body, shape)
+    def _decode(self, body: bytes, shape: str) -> Any:
+        data = super()._decode(body, shape)
         recorded = msgspec.json.decode(shape or "{}")
         if not isinstance(recorded, dict) or _CLASSES not in recorded:
             return data
@@ -156,8 +159,22 @@ class RecordedClasses(ValueType):
         return cls(**{name: types[name].decode(to_json(data[name]), place.fields.get(name, "")) for name in names})
 
 
-def annotation_of(result_type: ValueType) -> Any:
-    return result_type.declared if isinstance(result_type, RecordedClasses) else result_type.annotation
+def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
+    """Returns the result for which ``Unfaithful`` has reported this problem, if the present annotation, a member of
+    its union or a subclass reads the JSON as it was returned. Raises BadBody otherwise."""
+    if isinstance(result_type, UncheckedType):
+        return with_attributes(result_type.decode(body, ""), recognize(result_type.annotated, body, problem))
+    members = alternatives(result_type.declared)
+    classes = [member for member in members if isinstance(member, type) and member is not object]
+    for cls in classes:
+        classes.extend(type.__subclasses__(cls))
+    named = [cls for cls in classes if f" {cls.__name__} " in problem]
+    for annotation in [result_type.declared, *members, *named]:
+        with suppress(BadBody):
+            value = value_type(annotation).decode(body, "")
+            if FINGERPRINT + fingerprint(value) in problem and not has_stand_in(value, result_type.declared):
+                return value
+    raise BadBody(problem)
 
 
 def from_plain_json(result_type: ValueType, body: bytes) -> Any:
@@ -165,7 +182,7 @@ def from_plain_json(result_type: ValueType, body: bytes) -> Any:
     them."""
     if isinstance(result_type, UncheckedType):
         raise BadBody("the annotation of such a step is not applied")
-    annotation = annotation_of(result_type)
+    annotation = result_type.declared
     if not isinstance(result_type, RecordedClasses) and not _may_confuse_classes(annotation):
         return result_type.decode(body, "")
     data = parse(body)

@@ -22,17 +22,25 @@ from msgspec.inspect import type_info
 
 from postroom.base.system.annotations import without_metadata
 
+from . import exact_classes
 from .codec import (
     TOO_DEEP,
     BadBody,
     Codec,
+    ConvertedTwice,
     arguments_type,
+    check_argument,
     decoded_by_pydantic,
     fields_of,
     name_of,
     refuse_unknown,
 )
+from .faithful import Change, Kind, changes, fingerprint, is_builtin
 from .reply import WrongReply, check_result, encoded
+
+FINGERPRINT: Final = "(fingerprint "
+MAX_RECORDING_ROUNDS: Final = 10
+"""A recorded class may have fields whose classes must be recorded in another round."""
 
 _with_secrets: Final = Codec[Any](Any).decode
 _SCALARS: Final[dict[str, type]] = {
@@ -99,10 +107,22 @@ class StoredValue(Struct, frozen=True):
     problem: str = ""
 
 
-class ValueType:
-    """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON."""
+class Unfaithful(WrongReply):
+    """A result would not arrive as it was returned. ``body`` is its JSON. The message ends with its fingerprint, so
+    that a reader with corrected code can tell whether it has got the value back."""
 
-    def __init__(self, annotation: Any) -> None:
+    def __init__(self, problem: str, value: Any, body: bytes) -> None:
+        super().__init__(f"{problem} {FINGERPRINT}{fingerprint(value)})")
+        self.body = body
+
+
+class ValueType:
+    """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON.
+    ``has_shape`` says that a shape is stored beside the JSON, in which classes can be recorded."""
+
+    def __init__(self, annotation: Any, *, has_shape: bool = False) -> None:
+        self._has_shape = has_shape
+        self.declared = annotation
         self.annotation = annotation
         self._is_vague = is_vague(annotation)
         self._codec: Codec[dict[str, Any]] = Codec(arguments_type(name_of(annotation), {"result": annotation}))
@@ -110,6 +130,7 @@ class ValueType:
         by_pydantic = decoded_by_pydantic(self._codec.type)
         if not by_pydantic and annotation is not object:
             refuse_unknown(annotation)
+        self._by_pydantic = by_pydantic
         self._has_sets = by_pydantic or may_contain_sets(without_metadata(annotation))
 
     def store(self, value: Any, max_bytes: int) -> StoredValue:
@@ -117,6 +138,8 @@ class ValueType:
         function's work is done."""
         try:
             return StoredValue(*self.encode(value, max_bytes))
+        except Unfaithful as error:
+            return StoredValue(error.body, problem=str(error))
         except WrongReply as error:
             problem = str(error)
         with suppress(WrongReply):
@@ -125,7 +148,48 @@ class ValueType:
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
         """Returns the JSON of a value and its shape. Raises WrongReply, which calls the value ``subject``, unless
-        ``decode`` will accept them."""
+        ``decode`` will bring the value back."""
+        body, shape = self._encode(value, max_bytes, subject)
+        try:
+            found = self._changes(value, body, shape)
+        except BadBody as error:
+            raise WrongReply(f"{subject} cannot be read back: {error}") from error
+        if not found:
+            return body, shape
+        with suppress(BadBody, WrongReply):
+            for _ in range(MAX_RECORDING_ROUNDS):
+                of_classes = [change for change in found if change.kind is not Kind.CONTENT]
+                if not of_classes:
+                    break
+                complete, shape = exact_classes.record(value, body, shape, of_classes)
+                check_result(value, complete, max_bytes)
+                body = complete
+                if not self._has_shape:
+                    break
+                found = self._changes(value, body, shape)
+        if found:
+            raise Unfaithful(f"in {subject}, {found[0].describe()}", value, body)
+        return body, shape
+
+    def encode_argument(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
+        """Does what ``encode`` does, by the rules for the arguments of jobs."""
+        body, shape = self._encode(value, max_bytes, "the argument")
+        try:
+            check_argument("the argument of a step", self._changes(value, body, shape))
+        except BadBody as error:
+            raise WrongReply(str(error)) from error
+        return body, shape
+
+    def _changes(self, value: Any, body: bytes, shape: str) -> list[Change]:
+        if self.declared is Any or (not self._by_pydantic and is_builtin(value)):
+            return []  # msgspec has no unions whose members it could confuse.
+        try:
+            found = changes(value, self.decode(body, shape), self.declared)
+        except RecursionError:
+            raise BadBody(f"it {TOO_DEEP}") from None
+        return [change for change in found if change.kind is not Kind.UNTYPED]
+
+    def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
         try:
             encode = encoded if self.annotation is Any else self._validated
             body = encode(value, max_bytes, subject)
@@ -137,6 +201,10 @@ class ValueType:
     def _validated(self, value: Any, max_bytes: int, subject: str) -> bytes:
         try:
             enveloped, _ = self._codec.round_trip({"result": value})
+        except ConvertedTwice as error:
+            body = error.body[len(_ENVELOPE) : -1]
+            check_result(value, body, max_bytes, subject)
+            raise Unfaithful(str(error), error.value["result"], body) from None
         except (BadBody, TypeError, ValueError, OverflowError) as error:
             encoded(value, max_bytes, subject)  # It explains a value that is no JSON at all.
             raise WrongReply(f"{subject} does not fit the annotation {name_of(self.annotation)}: {error}") from error
@@ -147,6 +215,12 @@ class ValueType:
     def decode(self, body: bytes, shape: str) -> Any:
         """Returns the value for the JSON and the shape that ``encode`` has returned. Raises BadBody if they do not
         fit the annotation."""
+        value = self._decode(body, shape)
+        if shape and exact_classes.recorded_in(shape):
+            return with_sorted_sets(exact_classes.restore(value, body, shape, self.declared))
+        return value
+
+    def _decode(self, body: bytes, shape: str) -> Any:
         if shape:
             try:
                 value = restored(_with_secrets(body), msgspec.json.decode(shape))
@@ -164,12 +238,27 @@ class UncheckedType(ValueType):
 
     def __init__(self, annotated: ValueType) -> None:
         super().__init__(Any)
-        self._annotated = annotated
+        self.annotated = annotated
+
+    def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
+        body, shape = self._encode(value, max_bytes, subject)
+        if self.annotated is ANY or is_builtin(value):
+            return body, shape
+        try:
+            annotated_body, annotated_shape = self.annotated.encode(value, max_bytes, subject)
+        except Unfaithful:
+            raise
+        except WrongReply:
+            return body, shape
+        records = exact_classes.recorded_in(annotated_shape)
+        return annotated_body if records else body, exact_classes.with_records(shape, records)
 
     def decode(self, body: bytes, shape: str) -> Any:
-        data = super().decode(body, shape)
+        data = self._decode(body, shape)
+        if exact_classes.recorded_in(shape):
+            return with_attributes(data, self.annotated.decode(body, shape))
         try:
-            return data if self._annotated is ANY else with_attributes(data, self._annotated.decode(body, ""))
+            return data if self.annotated is ANY else with_attributes(data, self.annotated.decode(body, ""))
         except BadBody:
             return data
 

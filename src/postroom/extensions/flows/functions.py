@@ -294,7 +294,7 @@ def with_secrets(
 
 
 def _portable(declared: ValueType, value: Any) -> Any:
-    body, shape = declared.encode(value, sys.maxsize, "the argument")
+    body, shape = declared.encode_argument(value, sys.maxsize)
     return value if shape and not declared.has_secrets else ANY.decode(body, "")
 
 

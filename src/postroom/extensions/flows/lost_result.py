@@ -14,9 +14,9 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from postroom.base.wire.codec import BadBody
-from postroom.base.wire.recorded_classes import RecordedClasses, annotation_of, from_plain_json
+from postroom.base.wire.recorded_classes import RecordedClasses, from_plain_json, recognize
 from postroom.base.wire.stand_ins import has_stand_in
-from postroom.base.wire.values import ANY, StoredValue, ValueType
+from postroom.base.wire.values import ANY, FINGERPRINT, StoredValue, Unfaithful, ValueType
 from postroom.errors import DeclarationError
 from postroom.extend import is_own_package
 
@@ -45,7 +45,7 @@ def store(step: str, result_type: ValueType, value: Any, max_bytes: int) -> tupl
             "be a step of an async flow, and a generator must be turned into a list"
         )
     stored = stored_value(result_type, value, max_bytes)
-    if stored.problem and _is_plain(value, stored.body) and not has_stand_in(value, annotation_of(result_type)):
+    if stored.problem and _is_plain(value, stored.body) and not has_stand_in(value, result_type.declared):
         log.warning("step %r is done, but %s", step, stored.problem)
         return stored.body, _UNCHECKED
     if stored.problem:
@@ -67,13 +67,14 @@ def stored_value(result_type: ValueType, value: Any, max_bytes: int) -> StoredVa
 
 
 def for_parent(stored: StoredValue, result_type: ValueType, value: Any) -> StoredValue:
-    """Returns what to store for the result of a child flow. It has no shape, so it is lost if it needs one for its
+    """Returns what to store for the result of a child flow. It has no shape, so the parent must recognize its
     classes."""
     if stored.problem or not isinstance(result_type, RecordedClasses):
         return stored
     if ANY.decode(stored.body, "") == value and not has_stand_in(value, result_type.declared):
         return stored
-    return StoredValue(b"null", problem=f"it would arrive as plain JSON: {result_type.problem}")
+    error = Unfaithful(f"it would arrive as plain JSON: {result_type.problem}", value, stored.body)
+    return StoredValue(stored.body, problem=str(error))
 
 
 def checkpoint_of(stored: StoredValue) -> tuple[str, bytes]:
@@ -95,6 +96,8 @@ def _recovered(step: str, result_type: ValueType, body: bytes, problem: str) -> 
     if body == b"null":
         return LostResult(step, problem, f"Correct the step, and {_REWIND}")
     try:
+        if FINGERPRINT in problem:
+            return recognize(result_type, body, problem)
         return from_plain_json(result_type, body)
     except BadBody as error:
         if str(error) not in problem:

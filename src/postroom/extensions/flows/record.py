@@ -6,7 +6,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
-from postroom.base.wire.values import StoredValue
+from postroom.base.wire.values import FINGERPRINT, StoredValue
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import ENDED, NOT_KEPT, FlowState, StepState
 
@@ -118,8 +118,9 @@ class Stored(Struct, frozen=True):
 
     @property
     def result_for_parent(self) -> StoredValue:
-        """The result of a child flow. Its parent can read any JSON, even if that does not fit the annotation."""
-        is_lost = self.runner.startswith(NOT_KEPT) and self.result == b"null"
+        """The result of a child flow. Its parent can read any JSON, even if that does not fit the annotation,
+        unless the value would change."""
+        is_lost = self.runner.startswith(NOT_KEPT) and (self.result == b"null" or FINGERPRINT in self.runner)
         return StoredValue(self.result, problem=self.runner.removeprefix(NOT_KEPT) if is_lost else "")
 
     def body(self) -> bytes:

@@ -15,10 +15,11 @@ from msgspec import Struct
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.wire import headers as h
+from postroom.base.wire.exact_classes import recorded_in, with_records
 from postroom.base.wire.message import Message
 from postroom.base.wire.step_key import reported_name, step_key_in
 from postroom.base.wire.steps import StepFailure, StepReport
-from postroom.base.wire.values import ANY
+from postroom.base.wire.values import ANY, UncheckedType
 from postroom.errors import BrokerError, DeclarationError
 from postroom.extend import Attempt, Route, broker, current, current_attempt
 from postroom.extensions.calls.arguments import Arguments
@@ -30,7 +31,15 @@ from .calling import call_in_thread, call_step, call_step_in_thread, idempotent,
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
 from .failure import FAILURES, Failure, check_attempts, failure_of, failure_of_burial, is_last
-from .functions import function_at, is_async, location_of, result_type, typed, with_shapes_restored
+from .functions import (
+    function_at,
+    is_async,
+    location_of,
+    result_type,
+    result_type_of_handler,
+    typed,
+    with_shapes_restored,
+)
 from .messages import Call, JobCall
 from .renamed_jobs import present_location
 from .store import FlowStore
@@ -195,8 +204,10 @@ def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
         report.caught.append(StepFailure(report.step, value.info, value.traceback))
     elif isinstance(value, Finished):
         store.store_item(key, StepState.DONE, value.shape, value.body)
-    else:  # The handler of another queue returns plain JSON.
-        stored = msgspec.structs.replace(ANY.store(value, max_bytes), shape="")
+    else:  # The handler of another queue returns plain JSON, which gets the attributes of its annotated classes.
+        declared = result_type_of_handler(current().registry.assignments[attempt.queue].target)
+        stored = (declared if isinstance(declared, UncheckedType) else ANY).store(value, max_bytes)
+        stored = msgspec.structs.replace(stored, shape=with_records("", recorded_in(stored.shape)))
         store.store_item(key, StepState.DONE, *lost_result.checkpoint_of(stored))
 
 
