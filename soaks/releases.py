@@ -33,7 +33,7 @@ from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04")
+RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04", "16a93ed2")
 WITHOUT_LINES = "26e77323"
 ROWS = ("upgrade", "keys", "formats", "programs", *RELEASES)
 KEYED_APP = "soaks.apps.keyed_deploy"
