@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib.util import cache_from_source, find_spec
@@ -50,12 +51,23 @@ async def watch_sources(folders: list[str], changed: Callable[[], None]) -> None
     bytecode. Changes within 50 ms cause one call."""
     import watchfiles
 
+    is_source = watchfiles.PythonFilter()
+
+    def is_source_or_folder(change: watchfiles.Change, path: str) -> bool:
+        return is_source(change, path) or (change is watchfiles.Change.added and os.path.isdir(path))  # noqa: PTH112
+
     async for changes in watchfiles.awatch(
-        *folders, watch_filter=watchfiles.PythonFilter(), debounce=200, step=50, ignore_permission_denied=True
+        *folders, watch_filter=is_source_or_folder, debounce=200, step=50, ignore_permission_denied=True
     ):
-        for _, path in changes:
+        # The files of a new folder may have been written before it was watched.
+        for change, path in list(changes):
+            if change is watchfiles.Change.added:
+                changes.update((change, f"{folder}/{name}") for folder, _, names in os.walk(path) for name in names)
+        sources = [path for change, path in changes if is_source(change, path)]
+        for path in sources:
             # Python compares only size and second of a source with its compiled file. So it would miss a second save
             # within one second.
             with suppress(OSError):
                 Path(cache_from_source(path)).unlink()
-        changed()
+        if sources:
+            changed()
