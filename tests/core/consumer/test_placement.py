@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from postroom.base.wire import headers as h
+from postroom.core.runtime.runtime import current
 from testbed.waiting import PATIENCE
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
@@ -253,3 +254,13 @@ def test_a_reload_waits_for_a_slow_constructor(simulated: SimulatedStage) -> Non
     for queue in QUEUES:
         simulated.publish(queue, {"n": 4})
     simulated.until(lambda: len(simulated.ns()) == 8)
+
+
+def test_a_queue_that_a_reload_drops_is_logged_and_no_longer_reported(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--all", app=APP)
+    simulated.until(lambda: "consuming" in simulated.log())
+    del current().registry.assignments["sms"]  # The simulated processes share one import.
+    consumer.send_signal(signal.SIGHUP)
+    simulated.until(lambda: "this worker no longer serves sms" in simulated.log())
+    reports = simulated.broker.reports(dict.fromkeys(QUEUES, 0), PATIENCE)
+    assert {report.queue for report in reports} == {"sound", "mail", "letters"}

@@ -96,12 +96,19 @@ class Deliveries:
         for declaration in declarations:
             if declaration.name in self.queues:
                 self.queues[declaration.name].gate.change(declaration)
+                self.queues[declaration.name].subscription.is_dropped = False
             else:
                 self.queues[declaration.name] = QueueState(
                     declaration, self.active, origin, now, self._gate_for, self._recoveries.for_queue
                 )
         for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):
-            self.unsubscribe(self.queues[name])
+            queue = self.queues[name]
+            if not queue.subscription.is_dropped:
+                log.info(
+                    "this worker no longer serves %s; to see whether jobs wait there: postroom queues %s", name, name
+                )
+            queue.subscription.is_dropped = True
+            self.unsubscribe(queue)
 
     def _gate_for(self, queue: QueueState) -> Gate:
         return gate_for(queue, self._broker, self.cycle.admit, lambda: self.adapt(queue))

@@ -32,6 +32,7 @@ class Subscription(Struct, kw_only=True):
 
     is_open: bool = False
     prefetch: int = 0
+    is_dropped: bool = False  # A reload has removed the queue, or moved it to other workers.
     paused: bool = False  # The broker has reported a pause or a hold.
     executors: int = 0  # how many executors can serve the queue; 0 while none can start
     unserved_since: float  # the monotonic time at which it last had executors

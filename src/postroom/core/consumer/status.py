@@ -127,7 +127,9 @@ class Status:
         running = self._running()
         processes = self._memory.reports()
         self._occupants_of.clear()
-        return [self._report(self._queues[name], now, running, processes) for name in queues if name in self._queues]
+        known = [self._queues[name] for name in queues if name in self._queues]
+        served = [queue for queue in known if not queue.subscription.is_dropped or self._in_hand(queue)]
+        return [self._report(queue, now, running, processes) for queue in served]
 
     def full_queues(self) -> list[QueueState]:
         """Returns the queues that would run more events if they had more slots."""
@@ -270,7 +272,7 @@ class Status:
 
     def _problem(self, queue: QueueState, now: float) -> str:
         """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""
-        if self.stopping:
+        if self.stopping or queue.subscription.is_dropped:
             return ""
         if self._watchdog.is_starved(queue.name):
             return "jobs wait for it, and none has come to it for a minute"
