@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from cryptography.fernet import Fernet
+from msgspec.structs import replace
 
 from postroom import Queue, Run, Schedules, Secret, Tick, cron, current_event, flow, job, queue_json_publish
 from postroom.base.wire.reserved_names import SCHEDULES
@@ -16,6 +17,7 @@ from postroom.core.queues.registry import find_route
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.schedules.changes import ScheduleEvent
+from postroom.extensions.schedules.store import ScheduleStore
 from postroom.operate.health.problems import schedules as schedule_problems
 from testbed.written import whole_lines
 from tests.extensions.conftest import SAAS
@@ -256,3 +258,26 @@ def test_a_sweep_from_before_a_deploy_does_not_overtake_a_deletion(simulated):
     simulated.consumer("--all", app=SCHEDULED)
     time.sleep(10)
     assert simulated.ns("begin") == [8]
+
+
+@pytest.mark.parametrize("every", ["5m", 1234567, cron("0 7 * * mon", "Europe/Berlin"), cron("@daily")], ids=str)
+def test_set_takes_the_times_that_get_returns(postroom, schedules, report, every):
+    schedules.set("report", report, {"customer": 7}, every=every)
+    before = schedules.get("report")
+    schedules.set("report", report, before.arguments, every=before.every)
+    assert schedules.get("report") == before
+
+
+@pytest.mark.parametrize(("version", "expected"), [(1, [500]), (2, [5]), (3, [])])
+def test_stored_arguments_are_read_by_their_version(postroom, schedules, version, expected):
+    paid = []
+
+    @job(version=2, upgrade=lambda old, version: {"amount": old["amount"] * 100})
+    def pay(amount: int) -> None:
+        paid.append(amount)
+
+    schedules.set("rent", pay, {"amount": 5}, every="1h")
+    postroom.drain()
+    ScheduleStore().update("rent", lambda stored: replace(stored, version=version))
+    sweep(postroom, 3600)
+    assert paid == expected

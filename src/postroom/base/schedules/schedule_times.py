@@ -31,6 +31,9 @@ MISSED_AFTER: Final = 10.0
 """Seconds after which an event that has not started counts as missed."""
 
 _INTERVAL: Final = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|h|d)")
+_PRINTED_CRON: Final = re.compile(
+    r"(@\w+|\S+(?:\s+\S+){4,5})\s+([A-Za-z][\w/+-]*)(?:, only on weekday ([0-6](?:,[0-6])*))?"
+)
 UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -64,7 +67,7 @@ class Schedule(Struct, frozen=True):
         if self.cron:
             return f"{self.cron} {self.timezone}"
         unit = next(unit for unit in "dhms" if self.seconds % UNIT_SECONDS[unit] == 0 or unit == "s")
-        return f"every {self.seconds / UNIT_SECONDS[unit]:g}{unit}"
+        return f"every {self.seconds / UNIT_SECONDS[unit]:.15g}{unit}"
 
     def after(self, moment: datetime) -> datetime:
         """Returns the first scheduled time after ``moment``, or raises StopIteration. When clocks change, a skipped
@@ -179,6 +182,17 @@ def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> 
     if not 0.1 <= seconds <= 366 * 86_400:
         raise DeclarationError(f"every={every!r:.80}: give 0.1 seconds to a year")
     return Schedule(seconds=seconds, missed=missed)
+
+
+def from_printed(text: str) -> Schedule | str:
+    """Converts ``str(schedule)`` to what ``schedule_of`` takes, and returns any other text unchanged. Raises
+    DeclarationError."""
+    printed = _PRINTED_CRON.fullmatch(text.strip())
+    if printed is None:
+        return text.removeprefix("every ")
+    expression, timezone, weekdays = printed.groups("")
+    days = tuple(int(day) for day in weekdays.split(",") if day)
+    return structs.replace(cron(expression, timezone), weekdays=days)
 
 
 def check_timezone(name: str) -> str:

@@ -8,8 +8,10 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.signals import NeedsNewerCode
 from postroom.base.wire import encryption
 from postroom.base.wire import headers as h
+from postroom.base.wire.codec import parse, to_json
 from postroom.base.wire.message import (
     MAX_DELAY,
     Content,
@@ -111,8 +113,13 @@ def content_of_json(route: Route[Any], data: Any, original: Headers | None = Non
     return calls.content_of_json(data, original)
 
 
-def content_of_stored(route: Route[Any], payload: Any, headers: Headers) -> Content:
-    """Returns the content for the payload of a stored schedule, and its ``Content.headers``. Raises WrongPayload."""
+def content_of_stored(route: Route[Any], payload: Any, headers: Headers, *, version: int | None = None) -> Content:
+    """Returns the content for the payload of a stored schedule, and its ``Content.headers``. A payload of an older
+    ``version`` is upgraded. Raises WrongPayload, NeedsNewerCode, and what an ``upgrade`` raises."""
+    if version is not None and version > route.version:
+        raise NeedsNewerCode(f"its arguments have version {version}, and this code has {route.version}")
+    if version is not None and version < route.version and route.upgrade is not None:
+        payload = route.upgrade(parse(to_json(payload)), version)
     calls = registry.find_calls(route)
     if calls is None:
         return Content(route.encode(payload), headers)

@@ -27,7 +27,7 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
     list_display = ("name", "queue", "every", "timezone", "enabled", "latest", "next", "problem")
     list_filter = ("enabled", "queue")
     search_fields = ("name", "queue")
-    readonly_fields = ("latest", "next", "problem", "warning")
+    readonly_fields = ("version", "latest", "next", "problem", "warning")
     actions = ("pause", "resume", "publish_now")
 
     def formfield_for_dbfield(self, db_field: Any, request: HttpRequest, **kwargs: Any) -> Any:

@@ -1,3 +1,4 @@
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -28,7 +29,7 @@ class Schedule(models.Model):
 
     ``every``: an interval such as ``5m``, or a cron expression such as ``0 7 * * mon``. ``payload``: as JSON, of the
     queue's type. ``next``, ``latest``: when it is due, and the time of its latest event. ``problem``: why its latest
-    event could not be published."""
+    event could not be published. ``version``: that of the job when the payload was saved."""
 
     class Missed(models.TextChoices):
         LATEST = "latest", "one event for the latest time"
@@ -38,6 +39,7 @@ class Schedule(models.Model):
     name = models.CharField(max_length=200, unique=True)
     queue = models.CharField(max_length=200)
     payload = models.JSONField(blank=True, null=True, encoder=DjangoJSONEncoder, help_text="as JSON")
+    version = models.PositiveIntegerField(editable=False, null=True)
     every = models.CharField(max_length=100, help_text='an interval such as "5m", or a crontab\'s "0 7 * * mon"')
     timezone = models.CharField(
         max_length=64, default=project_timezone, help_text='for a crontab, such as "Europe/Berlin"'
@@ -89,6 +91,7 @@ class Schedule(models.Model):
                 exact = str(error).replace(f"cron({self.every!r})", f'"{self.every}"')
                 problems["every"] = exact if self._is_cron() else general
         try:
+            self._set_version(type(self)._default_manager.using(self._state.db).filter(pk=self.pk).first())
             self.check_event()
         except UnknownQueue as error:
             problems["queue"] = str(error)
@@ -97,9 +100,30 @@ class Schedule(models.Model):
         if problems:
             raise ValidationError(problems)
 
+    def _set_version(self, stored: "Schedule | None") -> None:
+        """Keeps the version of an unchanged payload. Any other has the job's current version."""
+        self.version = None
+        if stored is not None and stored.payload == self.payload:
+            self.version = stored.version
+        is_other_job = stored is not None and stored.queue != self.queue
+        if self.version is None or is_other_job:
+            with suppress(UnknownQueue):  # The schedule of a removed job can still be paused.
+                self.version = find_route(self.queue).version
+
     def content(self) -> Content:
-        """Returns the encoded payload. Raises UnknownQueue or WrongPayload."""
-        return content_of_stored(find_route(self.queue), self.payload, {})
+        """Returns the encoded payload, in the job's current version. Raises UnknownQueue or WrongPayload."""
+        route = find_route(self.queue)
+        try:
+            return content_of_stored(route, self.payload, {}, version=self.version)
+        except WrongPayload:
+            raise
+        except Exception as error:  # An ``upgrade`` may raise anything.
+            if self.version in (None, route.version):
+                raise
+            raise WrongPayload(
+                f"the payload of schedule {self.name!r} cannot be converted to version {route.version} of "
+                f"{self.queue}: {error!r}. Deploy code that reads it, or change the payload"
+            ) from error
 
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
@@ -114,11 +138,14 @@ class Schedule(models.Model):
         using = kwargs.get("using") or router.db_for_write(type(self), instance=self)
         if kwargs.get("update_fields") is not None:
             kwargs["update_fields"] = {*kwargs["update_fields"], "next"}
+            if not kwargs["update_fields"].isdisjoint({"queue", "payload"}):
+                kwargs["update_fields"].add("version")
         with transaction.atomic(using):
             # The handler may have published an event since this object was read.
             stored = type(self)._default_manager.using(using).select_for_update().filter(pk=self.pk).first()
             if stored is not None:
                 self.next, self.latest = stored.next, stored.latest
+            self._set_version(stored)
             if stored is None or (stored.queue, stored.payload) != (self.queue, self.payload):
                 self.check_event()
             resumed = stored is not None and self.enabled and not stored.enabled

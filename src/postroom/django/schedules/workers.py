@@ -71,6 +71,8 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
         following = due[1]  # It must wait for the run that catches up.
         due = due[:1]
     changes: dict[str, object] = {"next": following, "problem": ""}
+    if schedule.version is None:
+        changes["version"] = route.version
     if schedule.enabled and due:
         for time in due:
             options = PublishOptions(at=time if time > now else None, event_id=schedule.event_id(time))

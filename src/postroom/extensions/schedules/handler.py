@@ -13,8 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from postroom.base.signals import NeedsNewerCode
-from postroom.base.wire.codec import parse, to_json
+from postroom.base.wire.codec import to_json
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.base.wire.tick_ids import tick_id
@@ -124,10 +123,5 @@ def _carry_over(before: StoredSchedule, after: StoredSchedule, found: StoredSche
 def message_for(schedule: StoredSchedule, event_id: str) -> Message:
     """Returns an event of the schedule's job. Raises UnknownQueue, WrongPayload, and what an ``upgrade`` raises."""
     route = find_route(schedule.job)
-    payload = schedule.payload
-    if schedule.version > route.version:
-        raise NeedsNewerCode(f"its arguments have version {schedule.version}, and this code has {route.version}")
-    if schedule.version < route.version and route.upgrade is not None:
-        payload = route.upgrade(parse(to_json(payload)), schedule.version)
-    content = content_of_stored(route, payload, schedule.headers)
+    content = content_of_stored(route, schedule.payload, schedule.headers, version=schedule.version)
     return message_of(route, content, PublishOptions(event_id=event_id))

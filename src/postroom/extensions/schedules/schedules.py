@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from postroom.base.schedules.schedule_times import Missed, Schedule, schedule_of
+from postroom.base.schedules.schedule_times import Missed, Schedule, from_printed, schedule_of
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
@@ -45,7 +45,7 @@ class ScheduleInfo(ResponseStruct, frozen=True):
         job: The name of its job or flow.
         arguments: The arguments, as JSON data in which secrets are masked. For a flow with one parameter, it is
             that argument.
-        every: Its interval, or its cron expression and time zone, as a text for people.
+        every: Its interval, or its cron expression and time zone, as a text for people, which ``set`` also takes.
         next: When it is due, in UTC. None while it is paused.
         latest: The time for which its job was last enqueued, or None.
         paused: Whether it is paused.
@@ -212,6 +212,8 @@ class Schedules:
         return [_info(schedule) for schedule in found]
 
     def _times(self, every: Every, missed: Missed) -> Schedule:
+        if isinstance(every, str):
+            every = from_printed(every)
         times = schedule_of(every, missed)
         shortest = self._min_interval
         if shortest is not None and times.has_gap_below(shortest.seconds, datetime.now(UTC)):

@@ -350,3 +350,20 @@ def test_the_admin(postroom: Any, client: Client) -> None:
     assert client.post(page, {"action": "pause", "_selected_action": [its.pk]}).status_code == 302
     assert not Schedule.objects.get().enabled
     assert '<option value="gone" selected>' in client.get(f"{page}{its.pk}/change/").content.decode()
+
+
+@job(version=2, upgrade=lambda old, version: {"amount": old["amount"] * 100})
+def pay_rent(amount: int) -> None:
+    made.append(str(amount))
+
+
+@pytest.mark.parametrize(("version", "paid"), [(None, ["5"]), (1, ["500"]), (2, ["5"]), (3, [])])
+def test_a_payload_keeps_its_version_until_it_changes(postroom: Any, version: int | None, paid: list[str]) -> None:
+    rent = schedule(due=1, queue="pay_rent", payload={"amount": 5})
+    Schedule.objects.update(version=version)
+    rent.save()
+    tick(postroom)
+    assert made == paid
+    rent.payload = {"amount": 600}
+    rent.save(update_fields=["payload"])
+    assert Schedule.objects.get().version == 2
