@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.jobs.decorator import Job, job
     from postroom.extensions.jobs.running_job import RunningJob, current_job
-    from postroom.extensions.output.writer import write_output
+    from postroom.extensions.output.writer import restart_output, write_output
     from postroom.extensions.output_reader import Chunk
     from postroom.extensions.schedules.schedules import ScheduleInfo, Schedules
     from postroom.operate.events.find import FoundJob, FoundJobs, afind_jobs, find_jobs
@@ -116,6 +116,7 @@ __all__ = [
     "queue_json_publish",
     "queue_json_publish_many",
     "queue_json_request",
+    "restart_output",
     "rewind_flow",
     "send_event",
     "write_output",
@@ -156,7 +157,7 @@ _LATE = {
     "extensions.jobs.decorator": ("Job", "job"),
     "extensions.jobs.running_job": ("RunningJob", "current_job"),
     "extensions.output_reader": ("Chunk",),
-    "extensions.output.writer": ("write_output",),
+    "extensions.output.writer": ("restart_output", "write_output"),
     "extensions.schedules.schedules": ("ScheduleInfo", "Schedules"),
     "operate.health.figures": ("QueueFigures", "queue_figures"),
     "operate.events.find": ("FoundJob", "FoundJobs", "afind_jobs", "find_jobs"),

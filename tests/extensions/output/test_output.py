@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from postroom import (
     AsyncRun,
+    JobCancelled,
     Retry,
     Run,
     StepFailed,
@@ -19,6 +20,7 @@ from postroom import (
     flow,
     job,
     notify_flow,
+    restart_output,
     rewind_flow,
     write_output,
 )
@@ -383,3 +385,53 @@ def test_many_readers_get_everything_and_a_wrong_id_does_not_wait_for_ever(anywh
     monkeypatch.setattr(output_reader, "UNKNOWN_TIMEOUT", 0.1)
     with pytest.raises(ResultTimeout, match="has no output"):
         list(saas.count.output("unknown"))
+
+
+def fall_back(answer: str) -> None:
+    write_output("broken")
+    restart_output()
+    write_output(answer)
+
+
+def test_a_job_takes_back_its_output(postroom):
+    @job(keep_results=60)
+    def answer() -> None:
+        fall_back("first")
+        fall_back("second")
+
+    assert shown(answer.output(answer.enqueue())) == ["second"]
+
+
+def test_a_step_takes_back_its_own_output_and_a_flow_all(postroom):
+    @flow
+    def answer(run: Run) -> None:
+        write_output("title")
+        run.step(fall_back, "draft")
+        run.wait_for("rejected")
+        fall_back("new title")
+        run.step(fall_back, "step")
+        run.each(fall_back, ["item"])
+
+    flow_id = answer.enqueue()
+    first = until_it_waits(answer.output(flow_id))
+    assert shown(first) == ["title", "draft"]
+    notify_flow(answer, flow_id, "rejected")
+    assert shown([*first, *answer.output(flow_id, after=first[-1].position)]) == ["new title", "step", "item"]
+
+
+def test_a_cancelled_flow_keeps_the_output_of_its_interrupted_step(postroom):
+    def generate() -> None:
+        write_output("partial")
+        answer.cancel(flow_id, running=True)
+        raise JobCancelled("interrupted")
+
+    @flow
+    def answer(run: Run) -> None:
+        run.step(generate)
+
+    flow_id = answer.enqueue()
+    postroom.drain(raises=False)
+    chunks = []
+    with pytest.raises(JobFailed):
+        chunks.extend(answer.output(flow_id))
+    assert shown(chunks) == ["partial"]

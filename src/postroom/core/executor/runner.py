@@ -191,8 +191,9 @@ class QueueRunner:
         max_attempts = failed.max_attempts or self._assignment.for_event(item.headers).route.max_attempts
         is_exhausted = failed.kind is FailureKind.FAILED and attempt.events[0].attempt >= max_attempts
         is_last = is_exhausted or failed.kind is FailureKind.BURY or is_acknowledged(item, failed, time.time())
+        is_cancelled = failed.kind is FailureKind.CANCELLED
         with suppress(TimeoutError):
-            off_the_loop(partial(attempt.output.close, is_retried=not is_last))
+            off_the_loop(partial(attempt.output.close, is_retried=not is_last, is_cancelled=is_cancelled))
 
     def _report_if_ended(self, item: Item, failed: Failed) -> None:
         """Calls the extensions' ``on_ended`` if the consumer will neither retry nor bury the event."""

@@ -6,17 +6,19 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system import safe_points
 from postroom.base.system.interruption import announcing, raise_if_missed, raise_in_thread
 from postroom.base.system.libraries import imported
-from postroom.base.system.threads import into, new_lock
+from postroom.base.system.threads import call_with_timeout, into, new_lock
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
 from postroom.extend import Attempt, StatementScope, current, current_attempt, running
+
+from .corrections import note_used_key
 
 if TYPE_CHECKING:
     import asyncio
@@ -41,6 +43,9 @@ _CANCELLED: Final = (
 
 _key: ContextVar[Callable[[], str] | None] = ContextVar("postroom_idempotency_key", default=None)
 
+RESERVE_TIMEOUT: Final = 1.0
+"""Seconds for which ``idempotency_key`` waits for its write, which the step's own transaction may be blocking."""
+
 
 def idempotency_key() -> str:
     """Returns the key of the step that is running here, for services that deduplicate requests. It has up to 40
@@ -60,6 +65,8 @@ def idempotency_key() -> str:
     attempt = running.get()
     if attempt is None or h.STEP not in attempt.messages[0].headers:
         raise LookupError("no step of a flow is running here: call idempotency_key() inside the step's function")
+    with suppress(TimeoutError):
+        call_with_timeout(partial(note_used_key, attempt.messages[0]), "postroom-key", RESERVE_TIMEOUT)
     return attempt.messages[0].id
 
 

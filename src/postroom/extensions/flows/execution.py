@@ -22,7 +22,7 @@ from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.step_key import StepKey, reported_name
 from postroom.base.wire.steps import StepFailure
 from postroom.base.wire.values import ANY, ValueType
-from postroom.errors import DeclarationError, PostroomError, StepFailed
+from postroom.errors import DeclarationError, FlowChanged, PostroomError, StepFailed
 from postroom.extend import Attempt, PublishOptions, current
 from postroom.extensions.output.writer import Destination
 from postroom.extensions.results.outcomes import declared_result_type
@@ -30,8 +30,8 @@ from postroom.extensions.results.output_rows import Part
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 
-from . import lost_result
-from .calling import is_inside_step
+from . import corrections, lost_result
+from .calling import RESERVE_TIMEOUT, is_inside_step
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure
 from .failure import Failure, failure_of, is_last
@@ -42,16 +42,13 @@ from .journal import Journal, LeaveFunction
 from .record import WAIT, Suspension, Taken, taken_in
 from .running_steps import wait_for_items
 from .signals import check_name
-from .step_call import StepCall
-from .steps import Items, call_of_job, job_in, publish
+from .step_call import Likeness, StepCall
+from .steps import Items, call_of_job, drop_dead_letters, job_in, publish
 from .store import PRECISION, timer_id
 
 log = logging.getLogger("postroom")
 
 Pause = float | timedelta | datetime
-
-RESERVE_TIMEOUT: Final = 1.0
-"""Seconds for which ``idempotency_key`` waits for its write, which the step's own transaction may be blocking."""
 
 MAX_CAUGHT: Final = 100
 """How many failed steps one attempt reports."""
@@ -112,6 +109,8 @@ class Execution:
         self._outcome: BaseException | None = None
         """The exception that the latest operation has raised on purpose."""
         self._latest_operation = ""
+        self._failed_items: dict[str, Items] = {}
+        """The latest parallel step that has failed, by its checkpoint."""
         self._report = journal.report
         self._failed_steps: dict[str, str] = {}
         """The reported names of the steps that have raised StepFailed in this replay, by checkpoint."""
@@ -178,14 +177,16 @@ class Execution:
             with suppress(LeaveFunction):
                 self.refuse("has returned while one of its steps was running in another task: await that task")
 
-    def output_destination(self) -> Destination | None:
-        """Returns where in the flow's output the caller writes a chunk."""
+    def output_destination(self, is_restart: bool) -> Destination | None:
+        """Returns where in the flow's output the caller writes a chunk, or restarts it."""
         if is_inside_step():
             return Destination(Part(_step_name.get()), partial(self.journal.awaits_output, _step_name.get()))
         if self.has_left:  # A ``finally`` block also runs when the flow is suspended.
             return None
-        self._chunks_written += 1
         part = Part(turn=self.journal.record.turn)
+        if is_restart:
+            return Destination(part, self.journal.is_holder, self._chunks_written, passed=self._history.passed)
+        self._chunks_written += 1
         return Destination(part, self.journal.is_holder, self._chunks_written, self._latest_operation)
 
     def refuse(self, what: str) -> NoReturn:
@@ -417,7 +418,8 @@ class Execution:
         except BadBody as error:
             raise DeclarationError(
                 f"the stored result of step {row.step!r} of {self._flow} does not fit its annotation: {error}. "
-                "Change the annotation and requeue the flow, or run the step again with rewind_flow"
+                "Change the annotation and requeue the flow, or run the step again with rewind_flow, or: "
+                f"{self._history.rewind_command(row.step)}"
             ) from error
 
     # Steps in events of their own
@@ -430,8 +432,25 @@ class Execution:
             return []
         self.journal.has_transactions |= items.has_transactions
         call = items.step_call()
-        name, row = self._history.next_step(call)
+        try:
+            name, row = self._history.next_step(call)
+        except FlowChanged:
+            row = self._corrected(items, call)
+            if row is None:
+                raise
+            name = row.step
         return self._collect(items, call, name, row, return_exceptions)
+
+    def _corrected(self, items: Items, call: StepCall) -> Row | None:
+        """Gives the next checkpoint to this call and returns it, if the call only corrects items that have failed."""
+        row = self._history.following
+        if row is None or not row.source or call.compare(row.source) is not Likeness.OTHER_ARGUMENTS:
+            return None
+        if not row.step.startswith(call.base):
+            return None
+        if not corrections.is_allowed(self._history, row, items.calls()):
+            return None
+        return self.journal.correct(row, items.source(call, details_in(row.source).seed).text())
 
     def _collect(
         self, items: Items, call: StepCall, name: str, row: Row | None, return_exceptions: bool
@@ -456,12 +475,16 @@ class Execution:
                 self._raise(_failure(row))
             if row.state == StepState.RESERVED:
                 key = StepKey(self.definition.queue.name, journal.id, name, 0, count, details_in(row.source).seed)
-                publish(items, events or items.events(self._attempt), key, missing, not journal.record.instance)
+                if events is None:
+                    events = items.events(self._attempt)
+                    drop_dead_letters(events, key.seed, missing)
+                publish(items, events, key, missing, not journal.record.instance)
                 journal.advance(row, StepState.STARTED, row.body)
             journal.suspend(Suspension(name, count))
         rows = [self._history.rows[name, item] for item in range(1, count + 1)]
         if failed := next((row for row in rows if row.state == StepState.FAILED), None):
             self._failed_steps[name] = reported_name(name, items.function_of(failed.item))
+            self._failed_items = {name: items}
             if not return_exceptions:
                 self._raise(_failure(failed))
         return [
@@ -629,12 +652,14 @@ class Execution:
             return
         if failed.step == self._latest_operation:
             self.journal.forget_failure(failed.step)
+            if (items := self._failed_items.get(failed.step)) is not None:
+                corrections.allow(self.journal.store, self.journal.id, self._history, failed.step, items.calls())
             if failed.step in self._caught:  # its checkpoint is gone, so the dead letter counts the step's attempts
                 self._attempt.checkpointed = False
         else:
             error.add_note(
                 "\nThe flow has gone on after this failure, so a requeue does not run the step again. "
-                "Use rewind_flow for that."
+                f"Use rewind_flow for that, or: {self._history.rewind_command(failed.step)}"
             )
 
 

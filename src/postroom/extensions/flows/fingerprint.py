@@ -32,7 +32,8 @@ class Details(Struct, frozen=True, omit_defaults=True):
     the functions that the step calls. ``findable``: the function could be found at its location. For a parallel step,
     ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow. ``calls`` names the
     functions of the first items of ``Run.all``, and ``children_by_item`` has the queues of those that are flows.
-    ``jobs`` has the locations of the jobs that are named differently from their functions, by their names."""
+    ``jobs`` has the locations of the jobs that are named differently from their functions, by their names.
+    ``queue`` is that of a step on one of the application's queues."""
 
     fields: dict[str, str] = {}
     function: str = ""
@@ -43,6 +44,7 @@ class Details(Struct, frozen=True, omit_defaults=True):
     calls: list[str] = []
     children_by_item: dict[int, str] = {}
     jobs: dict[str, str] = {}
+    queue: str = ""
 
     @property
     def child_queues(self) -> set[str]:

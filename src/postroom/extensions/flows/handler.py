@@ -86,7 +86,7 @@ def _replays(
     yield execution, payload
     if not execution.needs_lookahead:
         return
-    destination_in_flow.set(lambda: None)
+    destination_in_flow.set(lambda is_restart: None)
     for lookahead in lookaheads(definition, attempt, journal):
         yield lookahead, definition.job.decode(journal.event, attempt.clock)
     execution = Execution(definition, attempt, journal)

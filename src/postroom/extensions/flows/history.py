@@ -14,6 +14,7 @@ gets the key again, and a call that could be mistaken for it is refused.
 """
 
 import heapq
+import shlex
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -26,7 +27,7 @@ from postroom.extensions.results.states import StepState
 
 from .fingerprint import details_in, source_in
 from .functions import exists
-from .record import BEGUN, NOTIFIED, UPCOMING, WAIT, begun_in, taken_in
+from .record import BEGUN, CORRECTION, NOTIFIED, UPCOMING, WAIT, begun_in, taken_in
 from .renamed_jobs import is_still_declared
 from .step_call import Likeness, StepCall
 
@@ -45,10 +46,12 @@ class NeedsLookahead(Exception):
 
 
 class History:
-    """The rows of one turn of a flow. ``label`` names the flow in errors."""
+    """The rows of one turn of a flow."""
 
-    def __init__(self, label: str, rows: Sequence[Row], turn: int, instance: str) -> None:
-        self._label = label
+    def __init__(self, queue: str, flow: str, rows: Sequence[Row], turn: int, instance: str) -> None:
+        self._queue = queue
+        self._flow = flow
+        self.corrections = {row.step: row for row in rows if row.step.startswith(CORRECTION)}
         self._turn = turn
         self._instance = instance
         self._other_rows: list[Row] = []
@@ -98,7 +101,9 @@ class History:
     def from_the_top(self, kind: "type[History] | None" = None) -> "History":
         """Returns the history for another replay of the function, with the checkpoints that this one has stored."""
         checkpoints = [row for row in self.rows.values() if row.state != StepState.BEGUN]
-        history = (kind or History)(self._label, self._other_rows + checkpoints, self._turn, self._instance)
+        history = (kind or History)(
+            self._queue, self._flow, self._other_rows + checkpoints, self._turn, self._instance
+        )
         history.keys |= self.keys
         return history
 
@@ -111,6 +116,21 @@ class History:
     def is_replaying(self) -> bool:
         """Whether an earlier run has got further than this one has so far."""
         return self._position < self._end
+
+    @property
+    def following(self) -> Row | None:
+        """The checkpoint that an earlier run has stored next."""
+        return next((row for row in self._unvisited.values() if row.at > self._position), None)
+
+    @property
+    def passed(self) -> frozenset[str]:
+        """The names of the checkpoints up to where this run has got."""
+        return frozenset(row.step for row in self.rows.values() if not row.item and row.at <= self._position)
+
+    def correct(self, row: Row) -> None:
+        """Replaces the ``following`` checkpoint in memory, and advances the replay to it."""
+        self._add(row)
+        self._visit(row)
 
     def next_time(self) -> float:
         """Returns the time for a new checkpoint, which sorts just after the last one that this run has passed, even
@@ -148,13 +168,19 @@ class History:
     def _name(self, base: str, number: int) -> str:
         return (base if number == 1 else f"{base}#{number}") + self._suffix
 
+    def rewind_command(self, step: str) -> str:
+        return shlex.join(["postroom", "flows", self._queue, self._flow, "--rewind", step])
+
     def _refuse(self, row: Row, why: str) -> NoReturn:
         if row.state == StepState.BEGUN:
             why += (
                 f". The step has not finished, but may have had its effect under the key {row.body.decode()}. "
-                f"Only if it has had none, rewind the flow to {row.step!r}, which gives it a new idempotency key"
+                f"Only if it has had none, rewind the flow to {row.step!r}, which gives it a new idempotency key: "
+                f"{self.rewind_command(row.step)}"
             )
-        raise FlowChanged(f"{self._label} cannot go on: step {row.step!r} {why}")
+        elif row.state == StepState.RESERVED:
+            why += f". To run the whole step again, with new idempotency keys: {self.rewind_command(row.step)}"
+        raise FlowChanged(f"flow {self._queue!r} {self._flow} cannot go on: step {row.step!r} {why}")
 
     # Sleeps, waits and patches
 
@@ -229,7 +255,7 @@ class History:
     def _refuse_replacement(self, name: str) -> None:
         """Raises FlowChanged if the new step ``name`` comes in the place of one that has run and is no longer
         called."""
-        following = next((row for row in self._unvisited.values() if row.at > self._position), None)
+        following = self.following
         if following is None or not following.source or following.state == StepState.CANCELLED:
             return
         if self.upcoming.get(name, 0.0) > following.at:

@@ -86,15 +86,19 @@ class Journal:
         if self.record.forget:
             # If this delivery stalls here, it must not delete what a later one has stored under the same names.
             latest = self._results.latest_change(self.id)
+            checkpoints = self._results.steps_of(self.id)
             self.refresh()
+            for row in checkpoints:
+                if not row.item and row.step in self.record.forget:
+                    self.store.drop_dead_items(row)
             self._results.forget_named(self.id, self.record.forget, latest)
             self._continue(Amends(self._lease))
         # The rows are read after the claim, because a result that arrived before it has woken nobody.
         rows = self._results.rows_of(self.id)
         # Another delivery may have taken the flow over, and ended or restarted it before the rows were read.
         self._adopt(next((stored_in(row) for row in rows if not row.step), None))
-        label, steps = f"flow {definition.queue.name!r} {self.id}", [row for row in rows if row.step]
-        self.history = History(label, steps, self.record.turn, self.record.instance)
+        steps = [row for row in rows if row.step]
+        self.history = History(definition.queue.name, self.id, steps, self.record.turn, self.record.instance)
         if not self.history.rows and any(row.step == TOMBSTONE for row in steps):
             self._leave_if_deleted()
         if before is not None and before.state is FlowState.DEAD:
@@ -149,7 +153,9 @@ class Journal:
     # Output
 
     def _void_unfinished_output(self, rows: list[Row]) -> None:
-        """Voids the output of the step in which an earlier delivery was killed."""
+        """Voids the output of the step in which an earlier delivery was killed. A cancelled flow keeps it."""
+        if self.record.cancellation:
+            return
         output = self.store.output(self.id)
         finished = {row.step for row in rows if row.state == StepState.DONE}
         for part in output.parts():
@@ -242,6 +248,15 @@ class Journal:
         self.refresh()
         return self._noted(self._results.one(self.id, row.step) or row)
 
+    def correct(self, row: Row, source: str) -> Row:
+        """Gives the next checkpoint the ``source`` of a corrected call, and returns it."""
+        self.refresh()
+        self._results.change_source(self.id, row, source)
+        self.refresh()
+        corrected = msgspec.structs.replace(row, source=source)
+        self.history.correct(corrected)
+        return corrected
+
     def _noted(self, row: Row) -> Row:
         self.history.store(row)
         self._attempt.checkpointed = True
@@ -317,6 +332,7 @@ class Journal:
             self._conclude(self._stored)
         # Nothing reads these rows any more. If this process dies now, the next restart deletes them.
         names = self.history.obsolete | {step for step, _ in self.history.rows}
+        names |= self.history.corrections.keys()
         names |= {UPCOMING + name for name in self.history.upcoming}
         self._results.forget_named(self.id, sorted(names | {BEGUN + key for key in self.history.keys}))
         for step, item in {row.step: row.item for row in sorted(old, key=lambda row: row.item)}.items():

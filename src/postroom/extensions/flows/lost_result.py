@@ -32,7 +32,7 @@ USES: Final = """
 _PREFIX: Final = '{"lost":'
 """Begins the shape of such a result. Release 0.4 ignores this shape, and returns the body."""
 _UNCHECKED: Final = '{"unchecked":true}'
-_REWIND: Final = "run it again with rewind_flow, which repeats its effects"
+_REWIND: Final = "run it again with rewind_flow or `postroom flows QUEUE ID --rewind STEP`, which repeats its effects"
 
 
 def store(step: str, result_type: ValueType, value: Any, max_bytes: int) -> tuple[bytes, str]:

@@ -219,7 +219,11 @@ def _delivered(stored: Stored | None, arrived: Delivered) -> Transition:
         return stored, Action.POSTPONE
     if record.event is None:
         return _claimed(stored, arrived), Action.RUN
-    return _suspended(replace(stored, runner=token), Suspension()), Action.ARM
+    resumed = record.event
+    if stored.state is FlowState.DEAD and h.STEP in event.headers and not record.turn:
+        # The parent may have corrected the arguments. The time still identifies the first start.
+        resumed = replace(template(event), published=resumed.published)
+    return _suspended(replace(stored, runner=token), Suspension(), event=resumed), Action.ARM
 
 
 def _claimed(stored: Stored, arrived: Delivered) -> Stored:

@@ -24,6 +24,9 @@ UPCOMING: Final = "!>"
 """The prefix of the row which says that the flow was about to run the step whose name follows, or has tried it. So
 that step is no replacement for the one before it. Release 0.4 ignores these rows."""
 
+CORRECTION: Final = "!~"
+"""The prefix of the rows of the module ``corrections``."""
+
 WAIT: Final = "wait_for "
 """The prefix of the checkpoint of a wait."""
 

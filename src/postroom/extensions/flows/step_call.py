@@ -93,6 +93,7 @@ class StepCall:
         children: str = "",
         calls: Sequence[str] = (),
         children_by_item: dict[int, str] | None = None,
+        queue: str = "",
     ) -> Source:
         """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
         Call it before the step runs, which may change its arguments."""
@@ -108,6 +109,7 @@ class StepCall:
             list(calls),
             children_by_item or {},
             jobs,
+            queue=queue,
         )
         path = self.location if findable and "<" not in self.location else ""
         return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())

@@ -28,6 +28,7 @@ from postroom.extensions.results.states import StepState
 
 from . import lost_result
 from .calling import call_in_thread, call_step, call_step_in_thread, idempotent, idempotent_async, unless_cut_short
+from .corrections import note_used_key
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
 from .failure import FAILURES, Failure, check_attempts, failure_of, failure_of_burial, is_last
@@ -66,6 +67,7 @@ class StepHandler(Struct):
     once: bool
     using: str | None
     max_attempts: int | None
+    uses_key: bool = False
 
     @property
     def event(self) -> Message:
@@ -77,7 +79,7 @@ class StepHandler(Struct):
         try:
             self._begin()
             function, act = prepare()
-            with idempotent(lambda: self.event.id):
+            with idempotent(self._use_key):
                 if is_async(act.func):  # the flow has been async, and a deploy has changed that
                     raise DeclarationError(f"{self.path} is async, so it can only be a step of an async flow")
                 call = partial(unless_cut_short, act)
@@ -99,15 +101,22 @@ class StepHandler(Struct):
                 value = act() if is_async(act.func) else await call_step_in_thread(act)
                 return self._store(function, await value if inspect.isawaitable(value) else value)
 
-            async with idempotent_async(lambda: self.event.id):
+            async with idempotent_async(self._use_key):
                 return Finished(*await call_step(self.attempt, call, limit))
         except FAILURES as error:
-            return await call_in_thread(partial(self._failed, error)) if self.once else self._failed(error)
+            if self.once or self.uses_key:
+                return await call_in_thread(partial(self._failed, error))
+            return self._failed(error)
+
+    def _use_key(self) -> str:
+        self.uses_key = True
+        return self.event.id
 
     def _begin(self) -> None:
         key = step_key_in(self.event)
         self.attempt.steps = StepReport(reported_name(key.step, self.path))
         self.attempt.step_max_attempts = self.max_attempts
+        self.uses_key = h.has_just_crashed(self.event.headers)  # That attempt could not say whether it has.
         check_attempts(self.event.headers, self.max_attempts)
         self.attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
 
@@ -125,6 +134,8 @@ class StepHandler(Struct):
         return self.event.id if key.seed else f"{key.step} {key.item}"
 
     def _failed(self, error: BaseException) -> Finished | Failure:
+        if self.uses_key:
+            note_used_key(self.event)
         if not is_last(error, self.rules, self.attempt.events[0].attempt, self.route.max_attempts, self.max_attempts):
             self.attempt.max_attempts = self.max_attempts
             raise error

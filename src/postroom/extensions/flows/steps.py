@@ -51,6 +51,7 @@ from .functions import (
 from .messages import Call, JobCall
 from .signals import has_flow
 from .step_call import StepCall
+from .store import FlowStore
 from .timeline import MAX_PARTS
 
 MAX_ITEMS: Final = 100_000
@@ -115,12 +116,17 @@ class Items(Struct):
         if self.identity == "all":
             names = [payload.function.rpartition(":")[2] for payload in self.payloads[:MAX_PARTS]]
             return call.source(seed, "", names, children)
-        return call.source(seed, self.queue.name if self.are_flows else children.get(1, ""))
+        queue = self.queue.name if self.identity == "queue" else ""
+        return call.source(seed, self.queue.name if self.are_flows else children.get(1, ""), queue=queue)
 
     def function_of(self, item: int) -> str:
         """Returns the path of the function of an item, which counts from 1. It is empty for a step on a queue."""
         payload = self.payloads[item - 1]
         return payload.function if isinstance(payload, Call) else ""
+
+    def calls(self) -> list[tuple[str, object]]:
+        """Returns the function and the arguments of each item."""
+        return [(self.function_of(item), arguments) for item, arguments in enumerate(self.arguments, 1)]
 
     def events(self, attempt: Attempt) -> list[Outgoing]:
         """Returns the items' events, which inherit the flow's headers, priority, tenant and schedule. Raises
@@ -295,6 +301,17 @@ def publish(items: Items, events: list[Outgoing], step: StepKey, missing: Sequen
         by_queue[queue].append(event)
     for queue, unsent in by_queue.items():
         retry_while_unavailable(partial(_send, queue, unsent))
+
+
+def drop_dead_letters(events: list[Outgoing], seed: str, missing: Sequence[int]) -> None:
+    """Drops the dead letters of items that are about to be published again. Afterwards it could hit the letter of a
+    new failure."""
+    by_queue: defaultdict[str, list[str]] = defaultdict(list)
+    for item in missing:
+        queue, _ = events[item - 1]
+        by_queue[queue].append(item_id(seed, item))
+    for queue, ids in by_queue.items():
+        FlowStore(queue).drop_dead_letters(ids)
 
 
 def _send(queue: str, unsent: list[Message]) -> None:

@@ -9,6 +9,7 @@ the lost notification or cancellation is repeated, or a committed ``once`` step 
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import Final, TypeVar
@@ -21,7 +22,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import signals_queue
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.step_key import StepKey, item_id
-from postroom.extend import Broker
+from postroom.extend import Broker, MissingQueue, SweepAction
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
 from postroom.extensions.results.output_rows import OutputRows, Part
@@ -116,6 +117,33 @@ class FlowStore:
         if action is Action.REPORT:
             self.results.forget_steps(letter.id)
         return True
+
+    def drop_dead_letters(self, ids: Sequence[str]) -> list[Message]:
+        """Drops the queue's dead letters with these ids, and returns them. Their rows stay."""
+        letters: list[Message] = []
+
+        def drop(letter: Message) -> SweepAction:
+            letters.append(letter)
+            return SweepAction.DROP
+
+        def sweep() -> None:
+            with suppress(MissingQueue):
+                self.broker.sweep_dead_by_id(self.queue, set(ids), drop)
+
+        self.call(sweep)
+        return letters
+
+    def drop_dead_items(self, step: Row) -> None:
+        """Drops the dead letters of the items of a step that was rewound, and cancels those that are flows."""
+        details = details_in(step.source)
+        if not details.seed or step.state == StepState.FAILED:
+            return
+        count = msgspec.json.decode(step.body, type=int)
+        ids = [item_id(details.seed, item) for item in range(1, count + 1)]
+        for queue in {*details.child_queues, details.queue} - {""}:
+            store = FlowStore(queue, epoch=self._epoch)
+            for letter in store.drop_dead_letters(ids):
+                store.cancel_dead_child(letter)
 
     def leave_tombstone(self, flow: str) -> None:
         """Records that the broker has deleted the event of a flow that had not begun. A consumer that has lost its
@@ -230,9 +258,11 @@ class FlowStore:
     def fail_item(self, key: StepKey, failure: Failure) -> None:
         """Stores an item's failure, unless its flow is dead and will publish the item again when it is requeued. The
         requeued flow would otherwise find this failure, and die again without having tried."""
-        if self.wants(key):
+        stored = self.load(key.flow)
+        is_cancelled = stored is not None and stored.record.cancelled_at == key.step
+        if not is_cancelled and self.wants(key):
             self.output(key.flow).void(Part(key.step, key.item))
-        if (stored := self.load(key.flow)) is not None and stored.state is FlowState.DEAD:
+        if stored is not None and stored.state is FlowState.DEAD:
             step = self.results.one(key.flow, key.step)
             if step is not None and step.state == StepState.RESERVED:
                 return

@@ -16,7 +16,7 @@ from itertools import cycle
 from threading import current_thread, main_thread
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from postroom.base.system.threads import ServiceThread, new_lock, sleep
 from postroom.base.wire import headers as h
@@ -52,10 +52,17 @@ class Destination(Struct, frozen=True):
     number: int = 0
     after: str = ""
     """The operation of the flow that a numbered chunk follows."""
+    passed: frozenset[str] = frozenset()
+    """The steps before a restart in a flow's function. ``number`` then counts the chunks before it."""
 
 
-destination_in_flow: ContextVar[Callable[[], Destination | None] | None] = ContextVar("postroom_output", default=None)
-"""In a flow, returns the destination of the next chunk, or None to discard it."""
+destination_in_flow: ContextVar[Callable[[bool], Destination | None] | None] = ContextVar(
+    "postroom_output", default=None
+)
+"""In a flow, returns the destination of the next chunk, or if given True of a restart. None discards it."""
+
+_RESTART: Final = b""
+"""Stands for ``restart_output`` among the buffered chunks."""
 
 _creating: Final = new_lock()
 
@@ -78,6 +85,21 @@ def write_output(value: Any) -> None:
         chunk = encoded(value, subject="a chunk of output")
     except WrongReply as error:
         raise WrongPayload(str(error)) from error
+    _append(chunk)
+
+
+def restart_output() -> None:
+    """Takes back what this attempt of a job or a step has written, as before a fallback to another model. Readers get
+    ``restart``. In a flow's function, it takes back what the function and its steps have written so far, since the
+    latest ``run.restart``. Like ``write_output``, it does not block.
+
+    Raises:
+        DeclarationError: The job has no ``keep_results``.
+    """
+    _append(_RESTART)
+
+
+def _append(chunk: bytes) -> None:
     if (attempt := running.get()) is None:
         if current_thread() is not main_thread():
             _warn_unless_called_directly()
@@ -90,7 +112,7 @@ def write_output(value: Any) -> None:
             attempt.output = attempt.output or _writer_for(attempt, is_flow=in_flow is not None)
     writer = attempt.output
     assert isinstance(writer, OutputWriter)
-    destination = writer.own_destination if in_flow is None else in_flow()
+    destination = writer.own_destination if in_flow is None else in_flow(chunk == _RESTART)
     if destination is not None:
         writer.write(destination, chunk)
 
@@ -146,6 +168,7 @@ class _PartState(Struct):
     """``stored`` counts the chunks of earlier replays, and is None until the part is claimed."""
 
     destination: Destination
+    token: str = field(default_factory=new_id)
     size: int = 0
     stored: int | None = None
     is_closed: bool = False
@@ -168,7 +191,6 @@ class OutputWriter:
         self.own_destination = own_destination
         self._label = f"{queue} {event_id}"
         self._rows = OutputRows(fenced(results(queue).table, epoch), queue, event_id)
-        self._token = new_id()
         self._parts: dict[Part, _PartState] = {}
         self._claimed: set[Part] = set()
         """The parts that are neither confirmed nor withdrawn yet."""
@@ -184,6 +206,8 @@ class OutputWriter:
 
     def write(self, destination: Destination, chunk: bytes) -> None:
         state = self._parts.get(destination.part) or self._parts.setdefault(destination.part, _PartState(destination))
+        if chunk == _RESTART:
+            state.size = 0
         if state.is_closed or state.size > MAX_OUTPUT_BYTES:
             return
         state.size += len(chunk) + 1
@@ -203,9 +227,12 @@ class OutputWriter:
         """Withdraws the parts that are not confirmed. Raises Retry if the broker stays unavailable."""
         retry_while_unavailable(partial(self._settle, self._withdraw))
 
-    def close(self, is_retried: bool) -> None:
-        """Ends an attempt that has failed, with one try. Only the last attempt of a job keeps its output."""
-        keeps_output = JOB in self._parts and not is_retried
+    def close(self, is_retried: bool, is_cancelled: bool = False) -> None:
+        """Ends an attempt that has failed, with one try. Only the last attempt of a job, and a cancelled step, keep
+        their output."""
+        keeps_output = is_cancelled
+        if JOB in self._parts:
+            keeps_output = not is_retried
         with suppress(Exception):
             self._settle(self._confirm if keeps_output else self._withdraw)
         self._thread = None
@@ -233,12 +260,25 @@ class OutputWriter:
         owner = self._rows.owner(part)
         if owner is None or not self._parts[part].destination.is_open(self._rows.results):
             return
-        if owner != self._token:  # Another attempt has run at the same time.
-            self._rows.restart(part, self._token)
-        self._rows.forget_others(part, self._token)
+        token = self._parts[part].token
+        if owner != token:  # Another attempt has run at the same time.
+            self._rows.restart(part, token)
+        self._rows.forget_others(part, token)
 
     def _withdraw(self, part: Part) -> None:
-        self._rows.withdraw(part, self._token)
+        self._rows.withdraw(part, self._parts[part].token)
+
+    def _restart(self, destination: Destination, state: _PartState) -> None:
+        part = destination.part
+        if state.is_closed or not destination.is_open(self._rows.results):
+            return
+        if part.turn is not None:
+            self._rows.take_back(part, destination.number, destination.passed)
+        elif part in self._claimed:
+            self._withdraw(part)
+            self._claimed.remove(part)
+            state.token = new_id()
+            state.stored = None
 
     def _store_buffer(self) -> None:
         self._store_pending()
@@ -247,16 +287,23 @@ class OutputWriter:
             first = self._buffer[0][0]
             part = first.part
             state = self._parts[part]
+            if self._buffer[0][1] == _RESTART:
+                self._restart(first, state)
+                self._buffer.popleft()
+                remaining -= 1
+                continue
             if state.stored is None:
                 state.stored = self._claim(state)
             chunks = []
             while remaining and self._buffer[0][0].part == part and self._buffer[0][0].after == first.after:
+                if self._buffer[0][1] == _RESTART:
+                    break
                 destination, chunk = self._buffer.popleft()
                 remaining -= 1
                 if not 0 < destination.number <= state.stored:
                     chunks.append(chunk)
             if chunks and not state.is_closed:
-                token = Part(first.after).key if first.number else self._token
+                token = Part(first.after).key if first.number else state.token
                 self._pending = _PendingBatch(part, token, chunks)
                 self._store_pending()
 
@@ -266,10 +313,10 @@ class OutputWriter:
         if not state.destination.is_open(self._rows.results):
             state.is_closed = True
             return 0
-        if state.destination.number:
+        if part.turn is not None:
             return self._rows.count(part)
         if not self._rows.begin(part):
-            self._rows.restart(part, self._token)
+            self._rows.restart(part, state.token)
         self._claimed.add(part)
         return 0
 

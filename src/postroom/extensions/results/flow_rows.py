@@ -37,6 +37,9 @@ _ADD_IF_VERSION: Final = ADD_IF.format(f"{IS_OWN} AND {HAS_VERSION}")
 _CHANGE_STEP: Final = f"""
 UPDATE results SET state = %s, body = %s WHERE {OF_EVENT} AND step = %s AND item = 0 AND state = %s
 """  # noqa: S608
+_CHANGE_SOURCE: Final = f"""
+UPDATE results SET source = %s WHERE {OF_EVENT} AND step = %s AND item = 0 AND state = %s AND source = %s
+"""  # noqa: S608
 _ITEMS: Final = f"SELECT item FROM results WHERE {OF_EVENT} AND step = %s AND item >= %s ORDER BY item LIMIT %s"  # noqa: S608
 _LAST_ITEM: Final = f"""
 SELECT MAX(item), MAX(CASE WHEN source = %s THEN 1 ELSE 0 END) FROM results WHERE {OF_EVENT} AND step = %s
@@ -107,6 +110,10 @@ class FlowRows(Results):
     def change_step(self, event: str, step: str, before: int, after: StepState, body: bytes) -> bool:
         """Changes the state of a checkpoint. Returns False if it was not ``before``."""
         return bool(self._change(_CHANGE_STEP, after, body, self._queue, event, step, before))
+
+    def change_source(self, event: str, step: Row, source: str) -> None:
+        """Changes the source of a checkpoint, unless that or its state has changed meanwhile."""
+        self._change(_CHANGE_SOURCE, source, self._queue, event, step.step, step.state, step.source)
 
     def keep_step_for(self, event: str, step: str, kept: float) -> bool:
         """Lets a step's rows expire after ``kept`` seconds. Returns False if it has none."""

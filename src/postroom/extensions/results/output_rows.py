@@ -9,7 +9,7 @@ In a row, ``source`` is the part's key and the token, ``body`` is a JSON array o
 A restart has none. Each part also has a row outside the log, with its name, which release 0.5 has left out.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -32,6 +32,10 @@ _LAST: Final = f"SELECT item {_OF_EVENT} ORDER BY item DESC LIMIT 1"
 _PAGE: Final = f"SELECT item, source, state, body {_OF_EVENT} AND item >= %s ORDER BY item LIMIT {PAGE_SIZE}"
 _RESTARTS: Final = f"SELECT item, source, state, body {_OF_EVENT} AND state = 0 ORDER BY item"
 _LATEST_RESTART: Final = f"SELECT item, source, state, body {_OF_PART} AND state = 0 ORDER BY item DESC LIMIT 1"
+_EMPTY: Final = f"""
+UPDATE results SET body = %s
+WHERE queue = %s AND event = %s AND step = '{OUTPUT}' AND substr(source, 1, 24) = %s AND item <= %s AND body <> %s
+"""  # noqa: S608
 _PARTS: Final = f"""
 SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr(step, 1, {len(OUTPUT)}) = '{OUTPUT}'
 """  # noqa: S608
@@ -169,9 +173,7 @@ class OutputRows:
         """Voids the output of these steps, and what the flow's function has written after any of them."""
         if self.next_item() == 1:
             return
-        for part in self.parts():
-            if part.step in steps:
-                self.void(part)
+        self._void_steps(steps)
         # A flow has no part JOB. The first restart lets the last batch be deleted, and the second tells the readers.
         self.restart(JOB)
         function = Part(turn=turn)
@@ -180,6 +182,24 @@ class OutputRows:
             if source in sources:
                 self._delete_batches(function, "source = %s", source)
         self.restart(JOB)
+
+    def take_back(self, function: Part, count: int, steps: frozenset[str]) -> None:
+        """Voids the output of these steps, and the first ``count`` chunks of the flow's function. Their batches are
+        emptied but keep their counts, so that no replay writes them again. It is idempotent."""
+        self._void_steps(steps)
+        key = *self._key, function.key
+        last = 0
+        for item, chunks in self._table(f"SELECT item, state {_OF_PART} ORDER BY item", key, False):
+            count -= chunks
+            if count >= 0:
+                last = item
+        if last and self._table(_EMPTY, (b"[]", *key, last, b"[]"), True):
+            self.restart(JOB)  # This tells the readers.
+
+    def _void_steps(self, steps: Collection[str]) -> None:
+        for part in self.parts():
+            if part.step in steps:
+                self.void(part)
 
     def _delete_batches(self, part: Part, condition: str, value: object) -> None:
         """Spares the last entry, because a reader would miss an entry that got its number again."""
