@@ -48,6 +48,22 @@ def test_a_service_that_refuses_calls_is_rarely_overfilled(capacity):
     assert min(limits[10:]) >= capacity / 2
 
 
+@pytest.mark.parametrize("stray_failures", [1, 2, 3])
+@pytest.mark.parametrize("capacity", [10, 12, 14, 20, 26])
+def test_stray_failures_at_the_start_do_not_excuse_an_overfilled_service(capacity, stray_failures):
+    backlog = Backlog(64)
+    backlog.run(1, lambda jobs: 1, successes=lambda jobs: jobs - stray_failures)
+    limits = backlog.run(50, lambda jobs: 1, successes=lambda jobs: capacity)
+    assert max(limits[20:]) <= capacity
+
+
+def test_a_crash_does_not_repeat_a_step_that_was_undone():
+    backlog = Backlog(64)
+    backlog.run(10, lambda jobs: 1, successes=lambda jobs: 10)
+    backlog.rule.fall_back(backlog.now)
+    assert backlog.run(10, lambda jobs: 1, successes=lambda jobs: 10) == [8] * 10
+
+
 def test_a_step_that_brings_failures_is_undone_for_a_minute():
     backlog = Backlog()
     assert backlog.run(60, lambda jobs: 1, successes=lambda jobs: 24) == [8, 16, 32] + [16] * 57

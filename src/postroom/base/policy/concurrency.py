@@ -62,10 +62,13 @@ class _Step(Struct):
         self.successes = 0.9 * self.successes + ended.successes
         self.failures = 0.9 * self.failures + ended.outcomes - ended.successes
 
-    def new_failures(self, lower: "Sequence[_Step]") -> float:
-        """Returns how many of this step's failures neither the ``lower`` steps nor chance explain."""
-        usual_odds = sum(step.failures for step in lower) / max(1, sum(step.successes for step in lower))
-        expected = self.successes * usual_odds
+    def new_failures(self, lower: "Sequence[_Step]", *, is_strict: bool = False) -> float:
+        """Returns how many of this step's failures neither the ``lower`` steps nor chance explain. ``is_strict``
+        assumes that the lower steps were unlucky, so that a few stray failures there excuse none here."""
+        usual_failures = sum(step.failures for step in lower)
+        if is_strict:
+            usual_failures = max(0.0, usual_failures - 2 * math.sqrt(usual_failures))
+        expected = self.successes * usual_failures / max(1, sum(step.successes for step in lower))
         return self.failures - AS_FAST * expected - 3 * math.sqrt(expected)
 
 
@@ -93,6 +96,11 @@ class ConcurrencyLimit:
         self._was_slowed = False
         self._undone: _Step | None = None
         self._retry_at = -math.inf
+
+    def fall_back(self, now: float) -> None:
+        """Returns to the first limit, but remembers which steps have brought failures."""
+        self._set_limit(self._base)
+        self._round = _Round(now)
 
     @property
     def limit(self) -> int:
@@ -160,12 +168,14 @@ class ConcurrencyLimit:
                 return  # Compared with such a round, any number of failures would pass for usual.
         step.add(ended)
         is_outage = not ended.successes and step.successes > 0  # This limit has worked before.
-        if lower and not is_outage and step.new_failures(lower) > MAX_NEW_FAILURES:
+        still_fails = now < self._retry_at and ended.successes < ended.outcomes
+        if self._undone and still_fails and self._undone.new_failures([step]) <= MAX_NEW_FAILURES:
+            self._undone = None  # The failures go on, so that step has not caused them.
+        is_suspicious = self._undone is not None or self._mostly_fails
+        if lower and not is_outage and step.new_failures(lower, is_strict=is_suspicious) > MAX_NEW_FAILURES:
             self._undone = self._steps.pop()
             self._retry_at = now + UNDO_SECONDS
             return
-        if self._undone and now < self._retry_at and self._undone.new_failures([step]) <= MAX_NEW_FAILURES:
-            self._undone = None  # The failures go on, so that step has not caused them.
         if ended.successes:
             self._judge_cost(now, ended)
         else:

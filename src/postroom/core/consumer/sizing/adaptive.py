@@ -286,7 +286,7 @@ class AdaptiveSize(PoolSize):
             return
         crashed = [] if executor.killed else [name for name, slots in load.slots.items() if slots > 1]
         for profile in map(self._profile, crashed):
-            profile.rule.start_over(time.monotonic())
+            profile.rule.fall_back(time.monotonic())
             profile.proven_slots = 0.0
             profile.has_crashed = True
         load.update({}, self._profile)
