@@ -1,10 +1,12 @@
 """A worker names the jobs that its application does not import."""
 
 import re
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
+from postroom.core.queues.unimported import warnings_of_unimported
 from tests.project import Project
 
 SETTINGS = "SECRET_KEY = 'x'\nINSTALLED_APPS = ['postroom.django', 'shop']\n"
@@ -60,3 +62,17 @@ def test_the_warning_precedes_the_error_of_an_application_without_jobs(project: 
     result = project.command("worker", "--app", "single")
     assert result.status == 1
     assert "add `import billing.jobs` to single.py" in result.err
+
+
+@pytest.mark.medium
+def test_the_search_holds_only_one_syntax_tree_at_a_time(project: Project, tmp_path: Path, monkeypatch) -> None:
+    for number in range(40):
+        (tmp_path / f"shop/large{number}.py").write_text(job(f"job{number}") + "total = len([1, 2])\n" * 200)
+    monkeypatch.syspath_prepend(tmp_path)
+    tracemalloc.start()
+    try:
+        assert len(warnings_of_unimported("shop")) >= 40
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 8_000_000

@@ -55,6 +55,10 @@ class Sources:
             self._modules[name] = None if spec is None else Module(name, spec, self)
         return self._modules[name]
 
+    def close(self) -> None:
+        """Frees the modules. They form cycles with this object, which an executor would freeze before its fork."""
+        self._modules.clear()
+
 
 class Module:
     """A module that need not be imported. One without source, such as a compiled one, counts as empty."""
@@ -71,6 +75,11 @@ class Module:
         with suppress(AttributeError, ImportError, SyntaxError, ValueError):  # no loader, no file, a wrong encoding
             return self._spec.loader.get_source(self._spec.name) or ""  # type: ignore[union-attr]
         return ""
+
+    def forget_syntax(self) -> None:
+        """Frees the syntax tree, which is many times as large as the text."""
+        for name in ("_tree", "statements", "_import_lines"):
+            vars(self).pop(name, None)
 
     def submodules(self, with_folders: bool = False) -> Iterator["Module"]:
         """Yields the modules of this package, except its tests, its migrations and its script. ``with_folders``

@@ -4,6 +4,7 @@ import inspect
 import pkgutil
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -30,22 +31,26 @@ def warnings_of_unimported(app: str) -> list[str]:
         packages = {app_module.partition(".")[0], *current().registry.handler_packages()}
         is_package = hasattr(sys.modules.get(app_module), "__path__")
         place = app_module.replace(".", "/") + ("/workers.py" if is_package else ".py")
-    warnings = []
-    for module in users_of_handlers(list(_project_modules(packages))):
+    with closing(Sources()) as sources:
+        return [
+            f"{some_of(names, MAX_NAMES)} will not run here, because this application does not import "
+            f"{module.file}: add `import {module.name}` to {place}"
+            for module, names in _unimported_handlers(sources, packages)
+        ]
+
+
+def _unimported_handlers(sources: Sources, packages: set[str]) -> Iterator[tuple[Module, list[str]]]:
+    for module in users_of_handlers(list(_project_modules(sources, packages))):
         if module.name in sys.modules:
             continue
         names = _handlers_in(module)
+        module.forget_syntax()  # The process would keep the memory of all trees at their peak.
         if names and not _is_imported_by_another_name(module):
-            warnings.append(
-                f"{some_of(names, MAX_NAMES)} will not run here, because this application does not import "
-                f"{module.file}: add `import {module.name}` to {place}"
-            )
-    return warnings
+            yield module, names
 
 
-def _project_modules(packages: set[str]) -> Iterator[Module]:
+def _project_modules(sources: Sources, packages: set[str]) -> Iterator[Module]:
     """Yields the modules of these top-level packages, and of the packages and modules in the same folders."""
-    sources = Sources()
     folders: set[str] = set()
     for root in _roots(sources, packages):
         paths = root.folders or [root.file]
