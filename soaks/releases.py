@@ -54,6 +54,7 @@ EXAMPLE = ("--continue-on-collection-errors", "--override-ini=markers=medium\nsl
 """The example of 0.5 uses these markers without declaring them."""
 REFUSED_BY_DJANGO = "Deprecated email settings are not allowed when MAILERS is defined"
 SIZE_LINE = "… info this worker has …\n"
+GRACE_LINE = ("docs/how-to/jobs.md", "… info sqlite:", "… info send_invite (30 s) may outlast …\n… info sqlite:")
 REWORDED = {
     "9828227": [
         ("docs/tutorial.md", "01… buried:", "01… is a dead letter:"),
@@ -63,6 +64,8 @@ REWORDED = {
         ("docs/how-to/flows.md", "consuming orders,", "consuming orders, orders.signals,"),
         ("docs/how-to/flows.md", "runs again in 604800 s:", "is suspended:"),
     ],
+    "92c4fb24": [GRACE_LINE],
+    "26e77323": [GRACE_LINE],
     "08484d04": [
         (page, f"consuming {queues}\n", f"consuming {queues}\n{SIZE_LINE}")
         for page, queues in (
@@ -71,7 +74,9 @@ REWORDED = {
             ("docs/how-to/jobs.md", "send_invite"),
             ("docs/how-to/schedules.md", "clean, remind"),
         )
-    ],
+    ]
+    + [GRACE_LINE],
+    "16a93ed2": [GRACE_LINE],
 }
 """The page, the released text and today's text of log lines. Their wording is not part of the public interface."""
 STATE_WORDS = {
