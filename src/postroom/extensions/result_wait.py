@@ -20,7 +20,7 @@ from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
 from postroom.base.wire.recorded_classes import recognize
 from postroom.base.wire.states import EventState, Outcome
-from postroom.base.wire.values import FINGERPRINT, ValueType
+from postroom.base.wire.values import FINGERPRINT, result_type
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import Route, broker, current, find_assignment, owning_queue, running, uncommitted
 
@@ -189,11 +189,11 @@ class ResultWait:
         if stored.error:
             if FINGERPRINT in stored.error:
                 with suppress(NameError, DeclarationError, BadBody):
-                    return recognize(ValueType(type_hint(self._function, "return")), stored.row.body, stored.error)
+                    return recognize(result_type(self._function), stored.row.body, stored.error)
             raise PostroomError(f"{self._what} is done, but {stored.error}")
         try:
             annotation = type_hint(self._function, "return")
-            value_type = ValueType(annotation)
+            value_type = result_type(self._function)
         except (NameError, DeclarationError) as error:
             raise PostroomError(
                 f"{self._what} is done, but its return annotation cannot be used: {error}. Its status has the result "

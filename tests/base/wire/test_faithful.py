@@ -171,3 +171,31 @@ def test_a_corrected_validator_reads_the_result_without_repeating_the_work(postr
         quote.result(job_id)
     sell.result(sell.enqueue())
     assert (seen, quote.result(job_id).cents, len(calls)) == (["refused", 500], 500, 2)
+
+
+@pytest.mark.medium
+def test_an_agents_history_with_an_image_is_an_argument_and_a_result(postroom):
+    from pydantic_ai.messages import BinaryContent, ModelMessage, ModelRequest, UserPromptPart
+
+    @job(keep_results=60)
+    def chat(history: list[ModelMessage]) -> list[ModelMessage]:
+        return history
+
+    prompt = UserPromptPart(["What is this?", BinaryContent(b"image", media_type="image/png")])
+    (message,) = chat.result(chat.enqueue([ModelRequest([prompt])]))
+    assert message.parts[0].content[1].data == b"image"
+
+
+def test_an_object_in_an_untyped_field_of_a_result_is_warned_of(postroom, caplog):
+    class Parcel(BaseModel):
+        weight: int
+
+    class Shipment(BaseModel):
+        details: dict[str, Any]
+
+    @job(keep_results=60)
+    def ship() -> Shipment:
+        return Shipment(details={"parcel": Parcel(weight=3)})
+
+    assert ship.result(ship.enqueue()).details == {"parcel": {"weight": 3}}
+    assert "has a Parcel, which arrives as a dict" in caplog.text

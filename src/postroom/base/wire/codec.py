@@ -19,7 +19,7 @@ from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
-from .faithful import Change, Kind, changes, has_fields, warn_once
+from .faithful import Change, Kind, changes, warn_of_lost_classes
 from .secret import MASK, Secret, class_mentions_secret, guard_masked, is_secret_type, mentions_secret, secrets_in
 
 P = TypeVar("P")
@@ -402,9 +402,7 @@ def check_argument(subject: str, found: list[Change]) -> None:
     for change in found:
         if change.kind in (Kind.OTHER_CLASS, Kind.CONTENT):
             raise BadBody(change.describe())
-    for change in found:
-        if has_fields(change.sent):
-            warn_once(subject, type(change.sent).__name__, type(change.arriving).__name__)
+    warn_of_lost_classes(subject, found)
 
 
 def _as_declared(sent: Any, arriving: Any) -> Any:

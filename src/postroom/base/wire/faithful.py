@@ -24,7 +24,8 @@ Path = tuple[str | int, ...]
 """Leads to a part of a value, by the names of fields, the keys that are text, and otherwise by positions."""
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
-_JSON_TYPES: Final = frozenset((str, int, float, bool, type(None), list, dict))
+_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
+_JSON_TYPES: Final = _SCALARS | {list, dict}
 
 
 class Kind(Enum):
@@ -108,6 +109,8 @@ def _change_of_class(sent: Any, arriving: Any, place: _Place) -> Kind | None:
         is_of_script = "__main__" in (sent_class.__module__, arriving_class.__module__)  # It may be imported twice.
         if sent_class is arriving_class or (is_of_script and _class_name(sent) == _class_name(arriving)):
             return None
+        if issubclass(arriving_class, sent_class) and _is_narrowed(sent_class, arriving_class, place.annotation):
+            return None
         return Kind.BASE_CLASS if issubclass(sent_class, arriving_class) else Kind.OTHER_CLASS
     is_input = type(sent) in _JSON_TYPES and not place.is_validated
     if is_input or type(sent) is tuple or is_secret_type(type(arriving)):
@@ -121,20 +124,32 @@ def _change_of_class(sent: Any, arriving: Any, place: _Place) -> Kind | None:
     return None
 
 
+def _is_narrowed(sent: type, subclass: type, annotation: Any) -> bool:
+    """Returns whether the annotation names only the class that was sent. Its own validator has then chosen the
+    subclass, as that of pydantic-ai does for an image."""
+    named = [cls for classes in _unions(annotation) for cls in classes]
+    return sent in named and subclass not in named
+
+
 def _are_alternatives(sent: Any, arriving: Any, annotation: Any) -> bool:
     """Returns whether the values belong to different members of a union in the annotation."""
-    parts = [annotation]
-    for part in parts:
-        members = alternatives(part)
-        classes = [get_origin(member) or member for member in members]
+    for classes in _unions(annotation):
         of_sent = next((cls for cls in type(sent).__mro__[:-1] if cls in classes), None)
         of_arriving = next((cls for cls in type(arriving).__mro__[:-1] if cls in classes), None)
         if of_sent is not None and of_arriving is not None and of_sent is not of_arriving:
             return True
+    return False
+
+
+def _unions(annotation: Any) -> Iterator[list[Any]]:
+    """Yields the classes of each union at any depth of an annotation. A single class is a union of one."""
+    parts = [annotation]
+    for part in parts:
+        members = alternatives(part)
+        yield [get_origin(member) or member for member in members]
         for member in members:
             inside = _hints(member).values() if hasattr(member, "__required_keys__") else get_args(member)
             parts += [inner for inner in inside if inner not in parts]
-    return False
 
 
 def _compare_fields(sent: Any, arriving: Any, place: _Place) -> Iterator[Change]:
@@ -144,6 +159,8 @@ def _compare_fields(sent: Any, arriving: Any, place: _Place) -> Iterator[Change]
     for name, field in _fields(arriving).items():
         if name not in given:
             continue
+        if type(field) in _SCALARS and type(given[name]) is type(field) and given[name] == field:
+            continue  # Most fields end here, which keeps large values quick.
         found = list(_compare(given[name], field, _Place((*place.path, name), hints.get(name), is_object)))
         if found and _is_written_alike(sent, arriving, name):  # pydantic writes all secrets alike.
             found = [
@@ -271,6 +288,13 @@ def _class_name(value: Any) -> str:
 def _without_parameters(cls: type) -> type:
     """Returns ``Page`` for the generic model ``Page[Item]``, which pydantic makes a class of its own."""
     return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
+def warn_of_lost_classes(subject: str, found: list[Change]) -> None:
+    """Warns once about each class with fields that arrives as another one."""
+    for change in found:
+        if has_fields(change.sent):
+            warn_once(subject, type(change.sent).__name__, type(change.arriving).__name__)
 
 
 @lru_cache(1000)

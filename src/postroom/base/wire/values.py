@@ -5,7 +5,7 @@ the same values. It records the places of values that JSON would turn into other
 integer key.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -20,7 +20,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.inspect import type_info
 
-from postroom.base.system.annotations import without_metadata
+from postroom.base.system.annotations import type_hint, without_metadata
+from postroom.errors import DeclarationError
 
 from . import exact_classes
 from .codec import (
@@ -35,7 +36,7 @@ from .codec import (
     name_of,
     refuse_unknown,
 )
-from .faithful import Change, Kind, changes, fingerprint, is_builtin
+from .faithful import Change, Kind, changes, fingerprint, is_builtin, warn_of_lost_classes
 from .reply import WrongReply, check_result, encoded
 
 FINGERPRINT: Final = "(fingerprint "
@@ -187,6 +188,9 @@ class ValueType:
             found = changes(value, self.decode(body, shape), self.declared)
         except RecursionError:
             raise BadBody(f"it {TOO_DEEP}") from None
+        untyped = [change for change in found if change.kind is Kind.UNTYPED]
+        if untyped:
+            warn_of_lost_classes(f"a value that is annotated as {name_of(self.declared)}", untyped)
         return [change for change in found if change.kind is not Kind.UNTYPED]
 
     def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
@@ -261,6 +265,15 @@ class UncheckedType(ValueType):
             return data if self.annotated is ANY else with_attributes(data, self.annotated.decode(body, ""))
         except BadBody:
             return data
+
+
+def result_type(function: Callable[..., Any]) -> ValueType:
+    """Returns the type of a job's kept result. Raises NameError and DeclarationError. The metadata of ``Annotated``
+    counts only if the type cannot be read without it, as a union with a discriminator."""
+    try:
+        return ValueType(type_hint(function, "return"))
+    except DeclarationError:
+        return ValueType(type_hint(function, "return", include_extras=True))
 
 
 def is_vague(annotation: Any) -> bool:

@@ -9,13 +9,12 @@ from typing import Any, Final
 
 import msgspec
 
-from postroom.base.system.annotations import type_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, job_in_id
 from postroom.base.wire.reply import MAX_REPLY_BYTES
 from postroom.base.wire.states import Outcome
-from postroom.base.wire.values import ANY, ValueType
+from postroom.base.wire.values import ANY, ValueType, result_type
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import (
     Assignment,
@@ -197,6 +196,6 @@ def declared_result_type(function: Callable[..., Any] | None) -> ValueType:
     """Returns the type by which the result of a job or a flow is stored. An annotation that cannot be used is
     ignored here, and reported to whoever asks for the result."""
     try:
-        return ANY if function is None else ValueType(type_hint(function, "return"))
+        return ANY if function is None else result_type(function)
     except (NameError, DeclarationError):
         return ANY
