@@ -9,6 +9,7 @@ It has 100 plain jobs, 30 schedules, 5 jobs with keys and 5 on a shared queue. E
 """
 
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -21,7 +22,7 @@ from testbed.scene import PRODUCT, ROOT, Scene, scene
 from testbed.waiting import PATIENCE, STARTING, eventually
 
 RELEASE = "16a93ed2"
-APP = "benchmarks.apps.routine"
+APP = "routine"
 QUIET_MINUTES = 5
 
 
@@ -43,6 +44,8 @@ class Routine:
 
     def __init__(self, here: Scene, product: Path, *, short: bool) -> None:
         jobs = 20 if short else 100
+        # Within this repository, each start would search dozens of other applications for unimported jobs.
+        shutil.copy(ROOT / "benchmarks/apps/routine.py", here.folder)
         self._here = here
         self._schedules = jobs * 3 // 10
         self._keyed = jobs // 20
@@ -53,7 +56,7 @@ class Routine:
             "ROUTINE_PERIOD": str(self._period),
             "POSTROOM_APP": APP,
             "POSTROOM_PUBLISH_TIMEOUT": "120",
-            "PYTHONPATH": f"{product}:{ROOT}",
+            "PYTHONPATH": f"{product}:{here.folder}",
         }
         self._worker: subprocess.Popen[bytes] | None = None
 
