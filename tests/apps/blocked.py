@@ -86,6 +86,7 @@ def by_reading(command: str) -> None:
 
 
 def by_writing(command: str) -> None:
+    time.sleep(0.02)  # A child from the clock tick in which the previous job ended may be that job's, and is spared.
     kept.append(process := subprocess.Popen(command, shell=True, stdin=subprocess.PIPE))
     process.stdin.write(LARGE)
 
