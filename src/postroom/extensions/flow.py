@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType, structs
 
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.annotations import name_after, signature, type_hint
+from postroom.base.wire.codec import Codec
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.values import may_contain_sets, with_sorted_sets
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
@@ -327,6 +328,7 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     if queue.fair_by is not None:
         limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
     of_steps: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
+    of_steps.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
     handler: Any = run_async_step if is_async else run_step
     handler.is_job = True
