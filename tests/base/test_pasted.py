@@ -38,6 +38,7 @@ VALUES = {
     "dashboard_url": "https://example.com/queues/",
     "celery": "shop.celery:app",
     "release": "1.2",
+    "worker": "true",
     "history": "sqlite:///history.db",
     "history_days": "3",
     "history_size": "500MB",

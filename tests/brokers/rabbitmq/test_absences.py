@@ -17,7 +17,7 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming, message
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.medium]
+pytestmark = pytest.mark.rabbitmq
 
 
 @pytest.fixture
@@ -86,6 +86,7 @@ def test_each_part_is_seen_once_it_is_used(url: str) -> None:
     beside_a_worker(url, test)
 
 
+@pytest.mark.medium
 def test_a_pause_by_an_older_release_is_seen(url: str) -> None:
     def test(_: RabbitMQBroker) -> None:
         with pika.BlockingConnection(pika.URLParameters(url)) as connection:
@@ -97,6 +98,7 @@ def test_a_pause_by_an_older_release_is_seen(url: str) -> None:
     beside_a_worker(url, test)
 
 
+@pytest.mark.medium
 def test_a_report_is_ignored_if_the_part_was_created_since_its_lookup() -> None:
     absences = Absences()
     urgent = topology.urgent("mail")

@@ -158,7 +158,6 @@ class SlowToStart(MemoryBroker):
         return super().newest(stream)
 
 
-@pytest.mark.medium
 def test_a_time_that_passes_while_the_stream_is_created_is_published() -> None:
     broker = SlowToStart("memory://slow-to-start")
     asyncio.run(_publish_with(broker, Schedule(seconds=0.2, missed="all")))
