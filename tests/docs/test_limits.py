@@ -61,7 +61,7 @@ def expected() -> dict[str, list[float]]:
         "a wait with an unknown": of("extensions.calls.arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
         "concurrent jobs": [*of("base.policy.concurrency", "DEFAULT_CEILING"), THREADS.urgent, TASKS.urgent],
         "former workers": of("django.dashboard.consumers", "MAX_FORMER"),
-        "suspensions of one flow": of("", ""),
+        "suspensions of one flow": of("extensions.flows.suspension_log", "MAX_PER_MINUTE"),
         "a queue's name": [100],  # see test_limits_without_a_constant
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),

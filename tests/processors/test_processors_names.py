@@ -100,7 +100,11 @@ def test_a_released_database_opens_whole(tmp_path: Path) -> None:
     before = _rows(database)
     site.manage("makemigrations", "--check")
     site.manage("migrate", "--verbosity", "0")
-    assert before <= _rows(database)
+    migrated = sqlite3.connect(":memory:")
+    database.backup(migrated)
+    assert migrated.execute("SELECT version FROM postroom_schedule").fetchall() == [(None,)]
+    migrated.execute("ALTER TABLE postroom_schedule DROP COLUMN version")  # the only column that was added since
+    assert before <= _rows(migrated)
     site.write("own/reports/models.py", UNMANAGED)
     site.install([*OURS, "own.reports"])
     site.write("count.py", COUNT)
