@@ -272,7 +272,14 @@ class RabbitNode:
             self.start()
         self._server.send_signal(signal.SIGCONT)  # a failed test may have left it frozen
         self.wait_for_declarations()
-        self.evaluate('[ok = rabbit_vhost:delete(Name, <<"tests">>) || Name <- rabbit_vhost:list_names()], ok')
+        delete_all = '[ok = rabbit_vhost:delete(Name, <<"tests">>) || Name <- rabbit_vhost:list_names()], ok'
+        try:
+            self.evaluate(delete_all)
+        except AssertionError as error:
+            if "rabbit_fifo_dlx_sup" not in str(error):
+                raise
+            self.restart()  # RabbitMQ 3.10 has lost its supervisor of dead-letter workers, and never replaces it.
+            self.evaluate(delete_all)
         self.add_vhost("/")
         self.evaluate("catch mnesia:sync_log(), ok")  # the next test may kill the node at once
 
