@@ -1,6 +1,7 @@
 """The exceptions by which a handler decides what happens to its event, and those that interrupt a handler."""
 
 from datetime import timedelta
+from typing import Literal
 
 from .system.durations import in_seconds
 
@@ -22,20 +23,30 @@ class Retry(Signal):
             many. Otherwise no attempt is counted.
         hold: Whether the other jobs of its key wait for ``after`` too, on all workers. The key is that of
             ``limit_by`` or ``fair_by``, or else of ``order_by`` or ``unique_by``. A job without a key holds its
-            whole queue. Running jobs go on, and the hold also applies if this attempt was the last.
+            whole queue, and so does ``hold="queue"``. Running jobs go on, and the hold also applies if this attempt
+            was the last.
     """
 
     max_attempts: int | None = None  # here too, because a subclass may set only ``after``
-    hold: bool = False
+    hold: bool | Literal["queue"] = False
 
     def __init__(
-        self, reason: str = "", *, after: float | timedelta, max_attempts: int | None = None, hold: bool = False
+        self,
+        reason: str = "",
+        *,
+        after: float | timedelta,
+        max_attempts: int | None = None,
+        hold: bool | Literal["queue"] = False,
     ) -> None:
         seconds: float = in_seconds(after)
         if not 0 <= seconds <= 365 * 86400:
             raise ValueError(f"Retry(after={after!r}): give seconds or a timedelta, from 0 to a year")
         if max_attempts is not None and max_attempts < 1:
             raise ValueError(f"Retry(max_attempts={max_attempts!r}): it must be at least 1")
+        if isinstance(hold, str) and hold != "queue":
+            raise ValueError(
+                f'Retry(hold={hold!r}): give True for the key of the job, or "queue" for its whole queue'
+            )
         super().__init__(reason or f"the job asked for a retry in {seconds:g} s")
         self.after = seconds
         self.max_attempts = max_attempts

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
     from pathlib import Path
 
+    from .interface.controls import ControlStore
+
 
 class Broker(Publishing, Storage, Asking, Inspection, Administration, Diagnosis):
     """Publishes events and manages queues."""
@@ -46,6 +48,9 @@ class Broker(Publishing, Storage, Asking, Inspection, Administration, Diagnosis)
     keeps_lines = True
     """Whether the broker decides from a queue's whole backlog which events may start (``keyed``). Otherwise each
     consumer decides from the events that it holds."""
+
+    controls: "ControlStore | None" = None
+    """The limits and pauses that are set at run time. Only a broker that ``keeps_lines`` has them."""
 
     file: "Path | None" = None
     """The file that stores the queues, if there is one."""

@@ -19,12 +19,14 @@ from typing import Any
 from msgspec import Struct
 
 from postroom.base.finding import Finding
+from postroom.base.policy.controls import decode_controls
 from postroom.base.policy.overlap import Unfinished
 from postroom.base.policy.report import KeyBacklog
 from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import Entry, StreamReader, is_stream
 from postroom.errors import BrokerError, Unsupported
@@ -36,6 +38,7 @@ from .interface.dead_letters import SweepAction
 from .interface.inspection import Browsed, Figures, found_ready
 from .lines.backlog import with_debounce
 from .lines.subscription import KeyedSubscription
+from .memory_controls import MemoryControls
 from .memory_lines import MemoryLines, QueuedEvent, QueueView, StoredLines
 from .pending import Pending
 from .polling import PollingReader
@@ -79,6 +82,7 @@ class MemoryBroker(Broker):
     publish."""
 
     other_processes = False
+    controls: MemoryControls
 
     asked: Callable[[str, str], None] = staticmethod(lambda queue, event_id: None)
     published: Callable[[str, Sequence[Message]], None] = staticmethod(lambda queue, messages: None)
@@ -97,6 +101,7 @@ class MemoryBroker(Broker):
         self._now: Callable[[], float] = time.time
         self.ahead = 0.0  # seconds by which ``clock`` is ahead of ``_now``
         self.results = self._results = InMemory()
+        self.controls = MemoryControls(self.lock, lambda queue: self.queue(queue).lines.rows, self.wake)
         self.__dict__ = _shared.setdefault(url, self.__dict__)
 
     def queue(self, name: str) -> Queue:
@@ -118,6 +123,9 @@ class MemoryBroker(Broker):
             self.queue(queue)
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
+        if queue == CONTROLS:
+            self.controls.change(decode_controls(messages))
+            return
         self.put(queue, map(self._on_own_clock, messages), delay)
         self.published(queue, messages)
 
@@ -341,6 +349,7 @@ class MemoryBroker(Broker):
             if figures.ready or figures.in_hand or figures.delayed or figures.dead or figures.consumers:
                 return False
             del self._queues[queue]
+            self.controls.stored.pop(queue, None)
             return True
 
     def set_paused(self, queue: str, paused: bool) -> None:
@@ -424,6 +433,7 @@ class MemoryBroker(Broker):
         with self.lock:
             self._queues.clear()
             self._streams.clear()
+            self.controls.stored.clear()
             for session in self.sessions:
                 session.held.clear()
                 session.keyed.clear()
@@ -538,9 +548,9 @@ class MemorySession(Session):
                     self._return(delivery.queue, delivery.tag)
             self._broker.wake()
 
-    def hold(self, delivery: Delivery, seconds: float) -> None:
+    def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
         with self._broker.lock:
-            keyed = self.keyed.get(delivery.queue)
+            keyed = None if whole_queue else self.keyed.get(delivery.queue)
             if keyed is not None and (line := keyed.demand.rules.held_line(delivery.message.headers)):
                 keyed.hold(line, seconds)
                 self.wake()  # first, so that its round stores the hold before another session has one
@@ -645,7 +655,7 @@ class MemorySession(Session):
                 store = MemoryLines(
                     self.number, partial(self._view, name), partial(self.hand_out, name), self._broker.wake
                 )
-                self.keyed[name] = KeyedSubscription(store, state.prefetch, state.keys)
+                self.keyed[name] = KeyedSubscription(store, state.prefetch, state.keys, partial(self._recall, name))
         taken = []
         for name, keyed in self.keyed.items():
             state = self._subscriptions.get(name, Subscription())
@@ -655,6 +665,9 @@ class MemorySession(Session):
             if keyed.has_more:
                 self.wake()
         return taken
+
+    def _recall(self, queue: str, deliveries: set[Delivery]) -> None:
+        self._loop.call_soon_threadsafe(self._listener.on_recall, queue, deliveries.__contains__)
 
     def _view(self, name: str) -> QueueView:
         sessions, queue = self._broker.sessions, self._broker.queue(name)
@@ -667,7 +680,16 @@ class MemorySession(Session):
         has_foreign = len(subscribers) < len(demands)
         now = self._broker.clock()
         is_closed = bool(queue.closed_until(now))
-        return QueueView(now, queue.lines, queue.ready, held, subscribers, has_foreign, is_closed)
+        return QueueView(
+            now,
+            queue.lines,
+            queue.ready,
+            held,
+            subscribers,
+            has_foreign,
+            is_closed,
+            self._broker.controls.stored[name],
+        )
 
     def _take(self, name: str, queue: Queue) -> list[Delivery]:
         """Moves ready events from the queue to this session, up to its prefetch and with urgent ones first, and

@@ -9,11 +9,13 @@ from operator import attrgetter
 
 from msgspec import Struct, msgpack
 
+from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row, decode_head
 
 from .lines.subscription import LineStore, RoundStart
+from .memory_controls import StoredControls
 from .session import Delivery
 
 _versions = count(1)
@@ -69,6 +71,7 @@ class QueueView(Struct, frozen=True):
     subscribers: frozenset[int]
     has_foreign: bool
     is_paused: bool
+    controls: StoredControls
 
 
 class MemoryLines(LineStore):
@@ -97,7 +100,14 @@ class MemoryLines(LineStore):
         strangers = frozenset(holder for holder, events in view.held.items() if events) - view.subscribers
         state = None if head is None else head.state
         return RoundStart(
-            view.now, view.lines.version, state, view.subscribers, view.is_paused, view.has_foreign, strangers
+            view.now,
+            view.lines.version,
+            state,
+            view.subscribers,
+            is_paused=view.is_paused,
+            has_foreign=view.has_foreign,
+            holders=strangers,
+            controls_version=view.controls.version,
         )
 
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
@@ -110,6 +120,12 @@ class MemoryLines(LineStore):
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
         return {number: message.headers for number, message in self._messages(numbers).items()}
+
+    def controls(self, keys: Collection[str]) -> list[Control]:
+        return self._view.controls.of_keys(keys)
+
+    def changed_controls(self, after: int, most: int) -> list[Control]:
+        return [control for control in self._view.controls.rows.values() if control.version > after][:most]
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return {number: message.body for number, message in self._messages(numbers).items()}

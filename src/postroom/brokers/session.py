@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from postroom.base.policy.key_rules import KeyRules
+from postroom.base.policy.key_rules import KeyRules, LimitedLines
 from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
@@ -26,7 +26,8 @@ class Delivery(Struct, eq=False):
     different at each delivery. ``epoch`` names the period since the database's latest crash, failover or restore, if
     the broker detects those. An event that ``is_duplicate`` must not run, because ``unique_by`` keeps another,
     whose id is ``replaced_by`` if that is known. If the consumer sets ``is_unstarted`` before it settles or returns
-    the event, the delivery uses up no rate."""
+    the event, the delivery uses up no rate. ``limits`` replaces the queue's ``Throttle`` if a total or a control
+    applies to the event."""
 
     queue: str
     message: Message
@@ -37,6 +38,7 @@ class Delivery(Struct, eq=False):
     is_duplicate: bool = False
     replaced_by: str = ""
     is_unstarted: bool = False
+    limits: LimitedLines | None = None
 
 
 class KeyDemand(Struct, frozen=True):
@@ -96,8 +98,9 @@ class Listener(Protocol):
         extends that. The listener should give back the events that have not started."""
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        """Called when other consumers take over some keys of an ordered queue. ``which`` selects the deliveries with
-        those keys. The listener should give back the ones that have not started; the session waits for the rest."""
+        """Called when other consumers take over some keys of an ordered queue, or when a key is paused or gets other
+        limits. ``which`` selects the deliveries with those keys. The listener should give back the ones that have not
+        started; the session waits for the rest."""
 
     def on_resume(self, queue: str) -> None:
         """Called when the queue's pause or hold has ended. Deliveries continue automatically."""
@@ -179,9 +182,10 @@ class Session(ABC):
         """Requeues events that have not started, at their original positions. If the broker allows it, this does not
         increase ``Delivery.returns``. Does not wait for the broker."""
 
-    def hold(self, delivery: Delivery, seconds: float) -> None:
-        """Delivers no events of this one's key for ``seconds``, to any session. If it has no key, that applies to its
-        whole queue, until ``Broker.resume`` at most. A hold never shortens an earlier one, and outlives the session.
+    def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
+        """Delivers no events of this one's key for ``seconds``, to any session, or until the key is resumed. With
+        ``whole_queue``, or if the event has no key, that applies to its queue. A hold never shortens an earlier one,
+        and outlives the session.
 
         It does not wait for the broker, but takes effect before any later settlement. The delivery may be lost."""
         raise NotImplementedError

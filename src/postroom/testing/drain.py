@@ -177,10 +177,14 @@ class Drain(InlineConsumer):
         if rules is not None:
             unique = rules.unique if self._only is None else {}
             is_by_unique_key = bool(unique) and rules.throttle is not None and rules.throttle.unique
-            if rules.throttled_level == TENANT and not rules.fair:  # without its limit, the broker has no tenants
+            if rules.key_level == TENANT and not rules.fair:  # without its limit, the broker has no tenants
                 self.deliveries.holds.local_rules[declared.name] = rules
             rules = structs.replace(
-                rules, throttle=Throttle(unique=True) if is_by_unique_key else None, unique=unique
+                rules,
+                throttle=Throttle(unique=True) if is_by_unique_key else None,
+                unique=unique,
+                total=None,
+                ignores_limits=True,
             )
         # An event that is fetched ahead cannot be overtaken.
         takes_turns = rules is not None and (rules.fair or rules.priorities)

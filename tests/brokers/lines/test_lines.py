@@ -6,6 +6,7 @@ from pathlib import Path
 import postroom.brokers.lines
 from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.wire import headers as h
+from postroom.brokers.lines.controls import LineLimits
 from postroom.brokers.lines.events import Arrival
 from postroom.brokers.lines.lines import Lines
 from postroom.brokers.lines.rows import Line
@@ -26,7 +27,7 @@ def show(lines):
 
 
 def test_the_example_is_true():
-    lines = Lines(None, KeyRules(Throttle(at_once=1, by_key=True)), None)
+    lines = Lines(None, LineLimits(None, KeyRules(Throttle(at_once=1, by_key=True)), version=0), None)
     text = README.read_text().replace("```\n", "\n")
     example = doctest.DocTestParser().get_doctest(text, {"lines": lines, "job": job, "show": show}, "lines", None, 0)
     failed, attempted = doctest.DocTestRunner().run(example)

@@ -8,6 +8,7 @@ import pytest
 
 from postroom.base.policy.key_rules import KeyRules, Throttle, Uniqueness
 from postroom.base.wire import headers as h
+from postroom.brokers.lines.controls import LineLimits
 from postroom.brokers.lines.events import Arrival, Claimed
 from postroom.brokers.lines.lines import Lines
 from postroom.brokers.lines.rows import HEAD, decode_head
@@ -66,7 +67,11 @@ class World:
 
     def round(self, holder, room, act=lambda lines: None):
         head = decode_head(self.rows[HEAD].state) if self.rows else None
-        lines = self.cached if self.cached and self.chance.random() < 0.5 else Lines(self, self.rules, head)
+        lines = (
+            self.cached
+            if self.cached and self.chance.random() < 0.5
+            else Lines(self, LineLimits(self, self.rules, version=0), head)
+        )
         lines.begin(self.now)
         lines.wake()
         act(lines)

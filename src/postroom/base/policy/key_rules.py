@@ -1,5 +1,6 @@
 """A queue's options for keys, limits and priorities, and what they mean for one event."""
 
+from functools import cached_property
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -21,16 +22,40 @@ TENANT: Final = "t"
 ORDER: Final = "o"
 UNIQUE: Final = "u"
 
+_SHARED_IF_MISSING: Final = (h.FAIR_KEY, h.LIMIT_KEY)
+
+
+class Limits(Struct, frozen=True, gc=False):
+    """The limits of one line, across all machines. ``at_once`` is how many events may run at the same time, and
+    ``interval`` is the seconds between two starts; 0 means no limit."""
+
+    at_once: int = 0
+    interval: float = 0.0
+    is_paused: bool = False
+
+
+UNLIMITED: Final = Limits()
+ONE_AT_A_TIME: Final = Limits(at_once=1)
+
+LimitedLines = tuple[tuple[str, Limits], ...]
+"""Those of an event's lines that have limits, by name."""
+
 
 class Throttle(Struct, frozen=True):
-    """A queue's limits across all machines. ``at_once`` is how many events may run at the same time, and ``interval``
-    is the seconds between two starts; 0 means no limit. With ``by_key``, the limits apply to each key separately.
-    With ``unique``, that key is the one of ``unique_by``."""
+    """The options ``limit`` and ``rate``, as workers of all releases store them and as RabbitMQ's gate enforces them.
+    With ``by_key``, they count each key separately. With ``unique``, that key is the one of ``unique_by``."""
 
     at_once: int = 0
     interval: float = 0.0
     by_key: bool = False
     unique: bool = False
+
+    @property
+    def level(self) -> str:
+        """The kind of line that they count."""
+        if self.unique:
+            return UNIQUE
+        return TENANT if self.by_key else QUEUE
 
 
 class Uniqueness(Struct, frozen=True):
@@ -41,9 +66,11 @@ class Uniqueness(Struct, frozen=True):
     debounce_max: float = 0.0
 
 
-class KeyRules(Struct, frozen=True):
+class KeyRules(Struct, frozen=True, dict=True):
     """Everything that decides which of a queue's events may start next. ``unique`` has an entry for each job of a
-    shared queue that has ``unique_by``, or one with the empty name if the queue itself has it."""
+    shared queue that has ``unique_by``, or one with the empty name if the queue itself has it.
+
+    The lines read only ``key_headers`` and ``limits``, which translate the options once into levels."""
 
     throttle: Throttle | None = None
     ordered: bool = False
@@ -52,34 +79,71 @@ class KeyRules(Struct, frozen=True):
     unique: dict[str, Uniqueness] = {}
     fields: dict[str, str] = {}
     """Where the payloads have the keys that no function computes: see ``stored_keys``."""
+    total: Limits | None = None
+    """The limits of the whole queue, if ``throttle`` counts keys."""
+    ignores_limits: bool = False
+    """Whether only the pauses among the queue's controls apply, as in a test."""
 
-    @property
+    @cached_property
+    def key_headers(self) -> dict[str, str]:
+        """The header that has the key of each level below the queue, the outermost first."""
+        headers = {}
+        if self.unique:
+            headers[UNIQUE] = h.UNIQUE_KEY
+        if self.throttle is not None:
+            headers[self.throttle.level] = h.LIMIT_KEY
+        if self.fair:
+            headers[TENANT] = h.FAIR_KEY
+        if self.ordered:
+            headers[ORDER] = h.KEY
+        return {level: headers[level] for level in (TENANT, ORDER, UNIQUE) if level in headers}
+
+    @cached_property
+    def limits(self) -> dict[str, Limits]:
+        """The declared limits of each level."""
+        limits = {QUEUE: self.total or UNLIMITED, TENANT: UNLIMITED, ORDER: ONE_AT_A_TIME, UNIQUE: ONE_AT_A_TIME}
+        if self.throttle is not None:
+            limits[self.throttle.level] = Limits(self.throttle.at_once, self.throttle.interval)
+        return limits
+
+    @cached_property
+    def key_level(self) -> str | None:
+        """The outermost level that has keys. Holds and controls apply to its lines."""
+        return next(iter(self.key_headers), None)
+
+    @cached_property
+    def key_fields(self) -> str:
+        """The fields that name the keys of ``key_level``."""
+        return self.fields_of(self.key_level or QUEUE)
+
+    @cached_property
+    def has_rate(self) -> bool:
+        return any(limits.interval for limits in self.limits.values())
+
+    @cached_property
     def is_exclusive(self) -> bool:
         """Whether a running event keeps others from starting."""
-        return self.ordered or bool(self.unique) or (self.throttle is not None and self.throttle.at_once > 0)
+        return any(self.limits[level].at_once for level in (QUEUE, *self.key_headers))
 
-    @property
-    def throttled_level(self) -> str | None:
-        """The kind of line to which ``limit`` and ``rate`` apply."""
-        if self.throttle is None:
-            return None
-        if self.throttle.unique:
-            return UNIQUE
-        return TENANT if self.throttle.by_key else QUEUE
-
-    @property
+    @cached_property
     def followed_level(self) -> str | None:
         """The kind of line whose limit a consumer enforces too, so that it may hold more events than may run."""
-        if self.throttle is None:
-            return ORDER if self.ordered else None
-        return None if self.throttle.interval or self.throttle.unique else self.throttled_level
+        if self.has_rate or self.total is not None:
+            return None
+        levels = (level for level in (QUEUE, *self.key_headers) if level != UNIQUE)
+        return next((level for level in levels if self.limits[level].at_once), None)
 
     def why_lines_are_needed(self) -> str:
         """Returns what RabbitMQ cannot enforce, and what to do instead. Returns an empty string if it can do all."""
         modes = self.unique.values()
-        has_own_unique_key = bool(self.unique) and self.throttled_level != UNIQUE
+        has_own_unique_key = self.key_headers.get(UNIQUE) == h.UNIQUE_KEY
         for is_used, option, alternative in (
             (self.fair, "fair_by", "use limit_by with a limit"),
+            (
+                self.total is not None,
+                "total_limit or total_rate beside limit_by or unique_by",
+                "limit either each key or the whole queue",
+            ),
             (self.priorities, "priorities=True", "use urgent=True, or another queue"),
             (any(mode.debounce for mode in modes), "debounce", 'give a rate, such as rate="1/m"'),
             (any(mode.keep == "first" for mode in modes), 'keep="first"', "use once=True with your own event_id"),
@@ -94,13 +158,6 @@ class KeyRules(Struct, frozen=True):
                 return f"{option} needs SQLite or PostgreSQL as the broker; on RabbitMQ, {alternative}"
         return ""
 
-    def limits(self) -> dict[str, tuple[int, float]]:
-        """Returns the limit and the interval for each kind of line."""
-        limits = {QUEUE: (0, 0.0), TENANT: (0, 0.0), ORDER: (1, 0.0), UNIQUE: (1, 0.0)}
-        if self.throttle is not None and self.throttled_level is not None:
-            limits[self.throttled_level] = self.throttle.at_once, self.throttle.interval
-        return limits
-
     def lacks_keys(self, headers: Headers) -> bool:
         """Returns whether an event needs ``with_keys``, as it does if it is older than the queue's options."""
         return stored_keys.lacks_keys(self.fields, headers)
@@ -111,18 +168,10 @@ class KeyRules(Struct, frozen=True):
 
     def path_of(self, headers: Headers) -> LinePath:
         """Returns the lines of an event. Events without a key share one tenant and one limit, and have no order."""
-        level = self.throttled_level
         path: LinePath = ()
-        if self.fair:
-            path += (_line_name(TENANT, headers, h.FAIR_KEY),)
-        elif level == TENANT:
-            path += (_line_name(TENANT, headers, h.LIMIT_KEY),)
-        if self.ordered and h.key(headers) is not None:
-            path += (_line_name(ORDER, headers, h.KEY),)
-        elif level == UNIQUE:
-            path += (_line_name(UNIQUE, headers, h.LIMIT_KEY),)
-        elif self.unique and h.UNIQUE_KEY in headers:
-            path += (_line_name(UNIQUE, headers, h.UNIQUE_KEY),)
+        for level, header in self.key_headers.items():
+            if header in _SHARED_IF_MISSING or h.key(headers, header) is not None:
+                path += (_line_name(level, headers, header),)
         return path
 
     def uniqueness_of(self, headers: Headers) -> Uniqueness | None:
@@ -142,13 +191,9 @@ class KeyRules(Struct, frozen=True):
         path = self.path_of(headers)
         return path[0] if path else QUEUE
 
-    def fields_of(self, kind: str) -> tuple[str, ...]:
-        """Returns the payload's fields by which tenants or the keys of a limit are named, as far as that is known."""
-        if kind == TENANT and self.fair:
-            return stored_keys.field_names(self.fields.get(h.FAIR_KEY))
-        if kind != QUEUE and kind == self.throttled_level:
-            return stored_keys.field_names(self.fields.get(h.LIMIT_KEY) or self.fields.get(h.UNIQUE_BY))
-        return ()
+    def fields_of(self, level: str) -> str:
+        """Returns the payload's fields that name a level's keys, or an empty string if they are not known."""
+        return stored_keys.description(self.fields.get(self.key_headers.get(level, "")))
 
 
 def unique_key(headers: Headers) -> UniqueKey | None:

@@ -40,6 +40,6 @@ def must_wait(previous: RunState, now: float, due: float, last_seen: float) -> b
 
 def allows_overlap(concurrency: int | None, processes: int | None, keys: KeyRules | None) -> bool:
     """Returns whether a queue with ``every=`` has asked to run beside itself."""
-    if keys is not None and keys.throttle is not None and keys.throttle.at_once > 1:
+    if keys is not None and any(limits.at_once > 1 for limits in keys.limits.values()):
         return True
     return max(concurrency or 1, processes or 1) > 1

@@ -11,6 +11,7 @@ from postroom.base.system.disks import Disk
 from postroom.base.wire.event import Progress
 
 from .failures import FailureReport
+from .key_rules import Limits
 
 MAX_RUNNING: Final = 100
 
@@ -127,6 +128,7 @@ class KeyWait(StrEnum):
     DEBOUNCE = "debounce"
     HOLD = "hold"
     """An event of its key has raised ``Retry`` with ``hold=True``."""
+    PAUSE = "pause"
 
 
 class BusyKey(Struct, frozen=True):
@@ -138,6 +140,7 @@ class BusyKey(Struct, frozen=True):
     held: int
     reason: str
     seconds: float | None = None
+    limits: Limits | None = None  # those in force for this key; None before release 0.7
 
 
 class KeyBacklog(Struct, frozen=True):
@@ -149,6 +152,8 @@ class KeyBacklog(Struct, frozen=True):
     behind_retries: int = 0  # those that wait for such an event
     has_timer: bool = False  # the clock alone will let some start
     busiest: list[BusyKey] = []
+    paused: int = 0  # those whose key is paused
+    total: Limits | None = None  # the limits in force for the whole queue; None before release 0.7
 
     @property
     def delayed(self) -> int:
@@ -157,8 +162,8 @@ class KeyBacklog(Struct, frozen=True):
 
     @property
     def blocked(self) -> int:
-        """How many wait for another event's retry, or for the hold of one of the busiest keys."""
-        on_hold = sum(key.waiting for key in self.busiest if key.reason == KeyWait.HOLD)
+        """How many wait for another event's retry, for a pause, or for the hold of one of the busiest keys."""
+        on_hold = self.paused + sum(key.waiting for key in self.busiest if key.reason == KeyWait.HOLD)
         return min(self.waiting, self.behind_retries + on_hold) if on_hold else self.behind_retries
 
 

@@ -18,6 +18,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, structs
 
+from postroom.base.system.durations import UNIT_SECONDS
 from postroom.errors import DeclarationError
 
 Missed = Literal["latest", "all", "none"]
@@ -34,7 +35,6 @@ _INTERVAL: Final = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|h|d)")
 _PRINTED_CRON: Final = re.compile(
     r"(@\w+|\S+(?:\s+\S+){4,5})\s+([A-Za-z][\w/+-]*)(?:, only on weekday ([0-6](?:,[0-6])*))?"
 )
-UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 

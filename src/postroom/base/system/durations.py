@@ -1,7 +1,9 @@
 """Durations, which users give as seconds or as a ``timedelta``, and which Postroom keeps as seconds."""
 
 from datetime import timedelta
-from typing import TypeVar
+from typing import Final, TypeVar
+
+UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 T = TypeVar("T")
 

@@ -5,6 +5,8 @@ from typing import Final
 
 SCHEDULES: Final = "postroom.schedules"
 """The queue of the schedules that are set at run time."""
+CONTROLS: Final = "postroom:controls"
+"""The destination of changes to limits and pauses. The broker stores them at once, so it is not a real queue."""
 CELERY_PREFIX: Final = "celery."
 """Begins the names of the queues that stand for Celery's."""
 BEAT_PREFIX: Final = "celery-beat."

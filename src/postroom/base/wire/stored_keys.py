@@ -111,9 +111,13 @@ def labelled_key(label: str, key: str) -> str:
     return bounded_key(f"{label}={key}")
 
 
-def field_names(text: str | None) -> tuple[str, ...]:
-    """Returns the names of the fields in a source's text. A function's key has no source, and so no fields."""
-    return () if text is None else tuple(field.names[0] for field in _parsed(text).fields)
+def description(text: str | None) -> str:
+    """Returns the names of a source's fields as the declaration has them, and the prefix of its secret keys."""
+    if text is None:
+        return ""
+    source = _parsed(text)
+    names = ",".join(field.names[-1] for field in source.fields)
+    return f"{names} {source.secret_prefix}".rstrip()
 
 
 def lacks_keys(sources: Mapping[str, str], headers: Headers) -> bool:

@@ -24,28 +24,39 @@ def backlog_of(lines: Lines) -> KeyBacklog:
     has_timer = head.root.count > 0 and lines.next_timer < math.inf
     debounced, retrying = (head.deferrals.get(deferral, 0) for deferral in (Deferral.DEBOUNCE, Deferral.RETRY))
     behind_retries = max(0, head.behind_retries - retrying)
-    return KeyBacklog(head.root.count + head.duplicates, debounced, retrying, behind_retries, has_timer, busiest)
+    return KeyBacklog(
+        waiting=head.root.count + head.duplicates,
+        debounced=debounced,
+        retrying=retrying,
+        behind_retries=behind_retries,
+        has_timer=has_timer,
+        busiest=busiest,
+        paused=head.paused,
+        total=lines.limits.of(QUEUE),
+    )
 
 
 def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
-    limits, root = lines.rules.limits(), lines.head.root
+    limits, root = lines.limits.of(name), lines.head.root
     until = None
-    if state.held_until > lines.now:
+    if limits.is_paused:
+        reason = KeyWait.PAUSE
+    elif state.held_until > lines.now:
         reason, until = KeyWait.HOLD, state.held_until
     elif state.deferral is not None:
         reason, until = KeyWait(state.deferral.value), state.deferred_until
-    elif 0 < limits[name[:1]][0] <= state.running:
+    elif 0 < limits.at_once <= state.running:
         reason = KeyWait.ORDER if name[:1] == ORDER else KeyWait.LIMIT
     elif state.next_start > lines.now:
         reason, until = KeyWait.RATE, state.next_start
-    elif 0 < limits[QUEUE][0] <= sum(root.running.values()):
+    elif 0 < lines.limits.of(QUEUE).at_once <= sum(root.running.values()):
         reason = KeyWait.QUEUE_LIMIT
     elif root.next_start > lines.now:
         reason = KeyWait.QUEUE_RATE
     else:
         reason = KeyWait.TURN
     seconds = None if until is None else max(0.0, until - lines.now)
-    return BusyKey(name[1:], state.count, state.running, reason, seconds)
+    return BusyKey(name[1:], state.count, state.running, reason, seconds, limits)
 
 
 def with_debounce(found: Browsed, read_row: Callable[[str], bytes | None], now: float) -> Browsed:

@@ -12,11 +12,13 @@ from typing import Final
 
 from msgspec import msgpack
 
-from postroom.base.policy.key_rules import ORDER, QUEUE, TENANT, UNIQUE, KeyRules, LinePath
+from postroom.base.policy.controls import Setting
+from postroom.base.policy.key_rules import ORDER, QUEUE, TENANT, UNIQUE, UNLIMITED, LimitedLines, LinePath
 from postroom.base.policy.urgent import IN_A_ROW
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
+from .controls import LineLimits
 from .events import Arrival, Claimed, EventLookup, Taken
 from .fifos import Fifos
 from .rows import (
@@ -53,15 +55,18 @@ class Lines:
     Without a stored ``head``, the lines begin empty. A line that awaits a retry checks each ``retry_check`` seconds
     whether somebody has cancelled that event, or has made it due."""
 
-    def __init__(self, source: RowSource, rules: KeyRules, head: Head | None, retry_check: float = math.inf) -> None:
-        self.rules = rules
+    def __init__(
+        self, source: RowSource, limits: LineLimits, head: Head | None, retry_check: float = math.inf
+    ) -> None:
+        self.limits = limits
+        self.rules = limits.rules
         self._source = source
-        self._tree = LineTree(source, rules, head, retry_check)
+        self._tree = LineTree(source, limits, head, retry_check)
         self.head = self._tree.head
         self._events = EventLookup(source)
         self._unique = UniqueKeys(self._tree, self._events)
         self._checks_existence = False
-        self._knows_starts = False
+        self._levels_with_starts: set[str] = set()  # those whose last starts have outlasted a rebuild
 
     @property
     def is_new(self) -> bool:
@@ -82,6 +87,7 @@ class Lines:
         self._tree.now = now
         self._events.clear()
         self._tree.rows.trim()
+        self.limits.trim()
 
     def cursor(self) -> dict[str, bytes]:
         """Returns the broker's own record of the events that are filed. The broker changes it in place."""
@@ -97,6 +103,41 @@ class Lines:
         """Returns whether ``hand`` and ``load`` need nothing from the broker for this session."""
         return holder not in self.head.holders or self._tree.rows.has(f"{HAND}{holder}")
 
+    # Controls
+
+    def apply_controls(self) -> None:
+        """Offers the lines whose controls have changed, rescales their rates, and ends the holds of resumed keys."""
+        if not self.has_unapplied_controls:
+            return
+        changes, self.head.controls_version = self.limits.changes_since(self.head.controls_version)
+        named = [(name, change) for change in changes if (name := change.line_in(self.rules)) is not None]
+        self._tree.load(name for name, _ in named if name != QUEUE)
+        for name, change in named:
+            line = self._tree.line(name)
+            if change.setting is Setting.PAUSED and change.value is None:
+                line.held_until = 0.0
+            if line.interval and line.next_start > self.now:
+                self._rescale(name, last_start_at=line.next_start - line.interval)
+            self._tree.offer(name)
+
+    @property
+    def has_unapplied_controls(self) -> bool:
+        return self.head.controls_version != self.limits.version
+
+    def limited_lines(self, path: LinePath) -> LimitedLines | None:
+        """Returns the limits in force for an event, or None if the queue's ``Throttle`` says all."""
+        if path == (DUPLICATES,):
+            return None
+        lines = [(name, self.limits.of(name)) for name in (QUEUE, *path)]
+        if self.rules.total is None and all(limits == self.rules.limits[name[:1]] for name, limits in lines):
+            return None
+        return tuple((name, limits) for name, limits in lines if limits != UNLIMITED)
+
+    def _rescale(self, name: str, last_start_at: float) -> None:
+        line = self._tree.line(name)
+        line.interval = self._interval_of(name)
+        line.next_start = last_start_at + line.interval
+
     # Filing
 
     def add_arrivals(self, arrivals: Sequence[Arrival]) -> None:
@@ -108,7 +149,7 @@ class Lines:
             arrivals = sorted(arrivals, key=attrgetter("ready_at", "published"))
         paths = [self.rules.path_of(arrival.headers) for arrival in arrivals]
         names = {name for path in set(paths) for name in path}
-        self._tree.rows.load(names)
+        self._tree.load(names)
         if self.rules.unique:  # a cancelled event must not displace a new one
             rivals = (self._tree.line(name).kept for name in names)
             self._events.load(rival.number for rival in rivals if rival is not None)
@@ -155,7 +196,7 @@ class Lines:
         timers = self._source.timers(self.head.next_timer, MAX_TIMERS + 1)
         due = [name for name, timer in timers[:MAX_TIMERS] if timer <= self._tree.now]
         self.head.next_timer = timers[len(due)][1] if len(timers) > len(due) else math.inf
-        self._tree.rows.load(due)
+        self._tree.load(due)
         self._check_retries([line for line in map(self._tree.line, due) if line.deferral is Deferral.RETRY])
         for name in due:
             self._tree.offer(name)
@@ -187,8 +228,7 @@ class Lines:
     def take(self, holder: int, most: int, skips_cancelled: bool = False) -> list[Taken]:
         """Hands up to ``most`` events that may start now to a session. Only one that can run uses up a rate:
         cancelled ones are skipped, and expired ones are handed over without counting."""
-        throttle = self.rules.throttle
-        self._checks_existence = skips_cancelled or (throttle is not None and throttle.interval > 0)
+        self._checks_existence = skips_cancelled or self.rules.has_rate
         taken: list[Taken] = []
         for _ in range(most + MAX_SKIPPED):
             if len(taken) >= most or not self.is_startable:
@@ -204,8 +244,8 @@ class Lines:
         else gets their events meanwhile. So short events do not wait for the broker between two starts."""
         hand = self.held_events(holder)
         paths = dict.fromkeys(self._followed_path(hand[leader.number].path) for leader in leaders)
-        followed = [path for path in paths if path is not None and self._is_filled_by(leaf(path), holder, slots)]
-        limit = self._tree.limits[self.rules.followed_level or QUEUE][0]
+        followed = [path for path in paths if path is not None and self._may_follow(path, holder, slots)]
+        limit = self.rules.limits[self.rules.followed_level or QUEUE].at_once
         taken: list[Taken] = []
         for _ in range(each_slot * limit):
             followed = [path for path in followed if self._tree.line(leaf(path)).waiting][: most - len(taken)]
@@ -228,14 +268,15 @@ class Lines:
         hand = self.held_events(holder)
         paths = [held.path for number, held in hand.items() if number not in without and held.path != (DUPLICATES,)]
         level = self.rules.followed_level
-        if level is None or not (limit := self._tree.limits[level][0]):
+        if level is None:
             return len(paths)
         if level == QUEUE:
-            return min(len(paths), limit)
+            return min(len(paths), self.limits.of(QUEUE).at_once)
         depth = 0 if level == TENANT else -1
         counts = Counter([path[depth] for path in paths if path])
-        surplus = sum(count - limit for name, count in counts.items() if count > limit and name[:1] == level)
-        return len(paths) - surplus
+        crowded = [name for name, count in counts.items() if count > 1 and name[:1] == level]
+        self.limits.load(crowded)
+        return len(paths) - sum(max(0, counts[name] - self.limits.of(name).at_once) for name in crowded)
 
     def _followed_path(self, path: LinePath) -> LinePath | None:
         """Returns the beginning of a path, up to the line that may have followers."""
@@ -244,9 +285,13 @@ class Lines:
             return ()
         return next((path[: depth + 1] for depth, name in enumerate(path) if name[:1] == level), None)
 
-    def _is_filled_by(self, name: str, holder: int, slots: int) -> bool:
-        running, limit = self._tree.line(name).running, self._tree.limits[name[:1]][0]
-        return 0 < limit <= slots and running == {holder: limit}
+    def _may_follow(self, path: LinePath, holder: int, slots: int) -> bool:
+        """Returns whether a session alone fills a line's limit, and nothing else limits that line."""
+        *ancestors, name = (QUEUE, *path)
+        limits = self.limits.of(name)
+        if limits.interval or any(self.limits.of(ancestor) != UNLIMITED for ancestor in ancestors):
+            return False
+        return 0 < limits.at_once <= slots and self._tree.line(name).running == {holder: limits.at_once}
 
     def _take_from(self, start: LinePath, holder: int, wanted: int) -> list[Taken]:
         """Takes the next event below the end of the path ``start``, whose own limit is ignored. Returns none if it
@@ -259,6 +304,9 @@ class Lines:
         path = start + passed
         self._tree.count(path, -1)
         taken = []
+        if self.limits.version and any(map(self._interval_of, (QUEUE, *path))):
+            self._checks_existence = True
+            self._events.load([number])
         if self._events.exists(number):
             self._start(holder, number, path)
             kept = self._unique.start(number, path) if self.rules.unique else None
@@ -288,8 +336,10 @@ class Lines:
     def _look_ahead(self, entries: list[Entry], wanted: int) -> None:
         """Reads what the next entries need from the broker, so that each does not take a query of its own."""
         if isinstance(entries[0], str):
+            if self.limits.missing([entries[0]]):  # Controls stay cached when other sessions change the lines.
+                self.limits.load(entry for entry in entries if isinstance(entry, str))
             if not self._tree.rows.has(entries[0]):
-                self._tree.rows.load(entry for entry in entries[:wanted] if isinstance(entry, str))
+                self._tree.load(entry for entry in entries[:wanted] if isinstance(entry, str))
         elif self._checks_existence and not self._events.is_loaded(entries[0]):
             self._events.load(entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int))
 
@@ -303,10 +353,11 @@ class Lines:
             line.starts += 1
             if interval := self._interval_of(name):
                 line.next_start = max(line.next_start, self.now - START_TOLERANCE) + interval
+                line.interval = interval
                 line.last_start = number
 
     def _interval_of(self, name: str) -> float:
-        return self._tree.limits[name[:1]][1]
+        return self.limits.of(name).interval
 
     def _hand_over(
         self, holder: int, number: int, path: LinePath, priority: int, kept: UniqueWinner | None = None
@@ -341,7 +392,7 @@ class Lines:
             for name in (QUEUE, *path):
                 line = self._tree.line(name)
                 if line.last_start == number:
-                    line.next_start -= self._interval_of(name)
+                    line.next_start -= line.interval or self._interval_of(name)
                     line.last_start = 0
 
     def put_back(self, holder: int, number: int, returns: int | None = None, delay: float = 0.0) -> None:
@@ -392,21 +443,19 @@ class Lines:
         """Tells new lines when each key has last started an event, and until when it is held, unless the options now
         name another key."""
         rules = earlier.head.rules
-        intervals = {kind: interval for kind, (_, interval) in rules.limits().items()}
-        level = self.rules.throttled_level
-        if level is not None and intervals[level]:
-            self._knows_starts = rules.fields_of(level) == self.rules.fields_of(level)
-        names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS)]
+        same_levels = {level for level in rules.limits if rules.fields_of(level) == self.rules.fields_of(level)}
+        self._levels_with_starts = {level for level in same_levels if rules.limits[level].interval}
+        self.head.controls_version = earlier.head.controls_version  # A key may have been resumed since.
+        names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS) if name[:1] in same_levels]
         earlier._tree.rows.load(names)
+        self.limits.load(names)
         for name in (QUEUE, *names):
-            kind = name[:1]
-            if rules.fields_of(kind) != self.rules.fields_of(kind):
-                continue
             before = earlier._tree.line(name)
             line = self._tree.line(name)
             line.held_until = before.held_until
-            if intervals[kind] and self._interval_of(name):
-                line.next_start = before.next_start - intervals[kind] + self._interval_of(name)
+            interval = before.interval or rules.limits[name[:1]].interval
+            if interval and self._interval_of(name):
+                self._rescale(name, last_start_at=before.next_start - interval)
                 line.last_start = before.last_start
 
     def inherit(self, claims: Iterable[Claimed]) -> None:
@@ -423,9 +472,8 @@ class Lines:
             self._adopt(claim, claim.holder, path, h.priority(claim.headers), kept)
             self.head.inherited.add(claim.number)
             for name in (QUEUE, *path):
-                line = self._tree.line(name)
-                if self._interval_of(name) and not self._knows_starts:  # it may have started just now
-                    line.next_start = self.now + self._interval_of(name)
+                if self._interval_of(name) and name[:1] not in self._levels_with_starts:
+                    self._rescale(name, last_start_at=self.now)  # It may have started just now.
 
     def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None) -> None:
         self.head.returns[claim.number] = claim.returns
@@ -436,7 +484,7 @@ class Lines:
     def _let_go(self, holder: int, numbers: Iterable[int]) -> list[tuple[int, Held]]:
         hand = self.held_events(holder)
         released = [(number, hand.pop(number)) for number in numbers]
-        self._tree.rows.load(name for _, held in released for name in held.path)
+        self._tree.load(name for _, held in released for name in held.path)
         for _, held in released:
             for line in self._counting_lines(held.path):
                 line.running[holder] -= 1

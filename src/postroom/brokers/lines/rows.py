@@ -86,6 +86,10 @@ class Line(Struct, array_like=True):
     """The event that has last advanced ``next_start``."""
     started: UniqueWinner | None = None
     """The unique event that has started last, if several of the line may run at a time."""
+    interval: float = 0.0
+    """The interval that ``next_start`` includes. Release 0.6 leaves it at 0."""
+    paused_count: int = 0
+    """What the line adds to ``Head.paused``."""
 
     @property
     def closed_until(self) -> float:
@@ -128,6 +132,10 @@ class Head(Struct, array_like=True):
     returns: dict[int, int] = {}
     """How often each waiting event was delivered in vain, if at all."""
     busiest: dict[str, KeyState] = {}
+    controls_version: int = 0
+    """The lines have been offered again for all controls up to this version."""
+    paused: int = 0
+    """How many events wait in paused lines."""
 
 
 class Held(Struct, array_like=True, frozen=True):

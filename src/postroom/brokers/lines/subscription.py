@@ -12,20 +12,23 @@ import math
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, TypeVar
 
 from msgspec import Struct, structs
 
+from postroom.base.policy.controls import Control
+from postroom.base.policy.key_rules import KeyRules, LimitedLines
 from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery, KeyDemand
 
 from .backlog import backlog_of
+from .controls import LineLimits
 from .events import Arrival, Claimed, Taken
 from .lines import Lines
-from .rows import Row, decode_head
+from .rows import Head, Row, decode_head
 from .tree import DUPLICATES
 
 E = TypeVar("E", Arrival, Claimed)
@@ -66,11 +69,13 @@ class RoundStart(Struct, frozen=True):
     has_foreign: bool = False
     holders: frozenset[int] = frozenset()
     """Other sessions that hold events, if they can take them unnoticed."""
+    controls_version: int = 0
+    """The highest version among the queue's controls."""
 
 
 class LineStore(ABC):
-    """A broker's storage of one queue's lines, for the session ``holder``. It implements ``RowSource``. Any method
-    may raise Conflict, or the errors of the broker's driver."""
+    """A broker's storage of one queue's lines, for the session ``holder``. It implements ``RowSource`` and
+    ``ControlSource``. Any method may raise Conflict, or the errors of the broker's driver."""
 
     holder: int
     retry_check = 3.0
@@ -94,6 +99,12 @@ class LineStore(ABC):
 
     @abstractmethod
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]: ...
+
+    @abstractmethod
+    def controls(self, keys: Collection[str]) -> Sequence[Control]: ...
+
+    @abstractmethod
+    def changed_controls(self, after: int, most: int) -> Sequence[Control]: ...
 
     @abstractmethod
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
@@ -130,9 +141,12 @@ class LineStore(ABC):
 
 class KeyedSubscription:
     """Runs the rounds of one session for one queue. Call ``run`` when the monotonic time ``due`` has come. With a
-    ``prefetch`` of 0, the session only releases what it still holds."""
+    ``prefetch`` of 0, the session only releases what it still holds. A round calls ``recall`` with the held events
+    whose limits a control has changed."""
 
-    def __init__(self, store: LineStore, prefetch: int, demand: KeyDemand) -> None:
+    def __init__(
+        self, store: LineStore, prefetch: int, demand: KeyDemand, recall: Callable[[set[Delivery]], None]
+    ) -> None:
         self.store = store
         self.prefetch = prefetch
         self.demand = demand
@@ -147,13 +161,17 @@ class KeyedSubscription:
         """The broker's time at which the clock alone may let an event start."""
         self.seen: tuple[int | None, frozenset[int]] | None = None
         """The version and the subscribers after the last round."""
+        self.controls_version = 0
+        """The version of the controls in the last round."""
+        self._recall = recall
+        self._limits = LineLimits(store, demand.rules, version=0)
         self._lines: Lines | None = None
         self._version: int | None = None
-        self._held: set[int] = set()
+        self._held: dict[int, Delivery] = {}
         self._deleted: set[int] = set()
         self._retries: dict[int, float] = {}
         self._holds: dict[str, float] = {}
-        self._rated: dict[int, Delivery] = {}  # the held events that have used up a rate
+        self._unstarted: set[int] = set()  # the events that the session has let go without using their rate
         self._load = 0
         self._batch_size = FIRST_BATCH_SIZE
         self._conflicts = 0
@@ -186,21 +204,21 @@ class KeyedSubscription:
         self._has_arrivals = True
         self.look(0.0 if self.has_room or self._is_shared_with_idle else MAX_DELAY)
 
-    def adopted(self, numbers: Iterable[int]) -> None:
+    def adopted(self, deliveries: Mapping[int, Delivery]) -> None:
         """Reports events that the session has taken over from its predecessor."""
-        self._held.update(numbers)
+        self._held.update(deliveries)
         self.look()
 
     def deleted(self, numbers: Collection[int]) -> None:
         """Reports events that the session has acknowledged, buried or replaced by a copy."""
-        self._held.difference_update(numbers)
+        self._let_go(numbers)
         self._deleted.update(numbers)
         if self.due > time.monotonic():
             self.look(0.0 if self._is_running_low() else MAX_DELAY)
 
     def returned(self, numbers: Collection[int]) -> None:
         """Reports events that the session has given back."""
-        self._held.difference_update(numbers)
+        self._let_go(numbers)
         self.look()
 
     def retried(self, number: int, delay: float) -> None:
@@ -217,6 +235,12 @@ class KeyedSubscription:
         """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
         was_larger, self._batch_size = self._batch_size > 1, max(1, self._batch_size // 2)
         return was_larger
+
+    def _let_go(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            delivery = self._held.pop(number, None)
+            if delivery is not None and delivery.is_unstarted:
+                self._unstarted.add(number)
 
     def _is_running_low(self) -> bool:
         if self._lines is None or not self._held or not self._lines.knows_hand(self.store.holder):
@@ -240,12 +264,14 @@ class KeyedSubscription:
                     self._release(lines, standing)
                     is_filing = self._file(lines)
                     taken = self._take(lines, standing, is_filing)
+                    limits = self._changed_limits(lines, taken)
                     is_new, rows = lines.is_new, lines.changes()
                     version, deliveries = self.store.commit(rows, is_new, taken)
         except Conflict:
             self._conflicts += 1
             self.due = time.monotonic() + random.uniform(0.0, min(MAX_DELAY, 0.002 * self._conflicts))
             return []
+        self.controls_version = standing.controls_version
         has_timer_passed = self.timer <= standing.now
         self._conflicts, self.due, self.timer, self.has_more = 0, math.inf, math.inf, False
         if lines is None:
@@ -259,6 +285,7 @@ class KeyedSubscription:
         self._has_set_timer = bool(rows) or (self._has_set_timer and version == self._version)
         self._lines, self._version, self._has_arrivals = lines, version, is_filing
         self.seen = version, standing.subscribers
+        self._announce_limits(limits, deliveries)
         self._received(taken, deliveries)
         self._plan(lines, standing, has_changed=bool(rows) or has_timer_passed)
         return [deliveries[event.number] for event in taken if event.number in deliveries]
@@ -277,13 +304,17 @@ class KeyedSubscription:
         if standing.has_foreign:
             return None
         lines = cached if standing.version == self._version else None
-        if lines is None and (head := decode_head(standing.head)) is not None:
+        head = decode_head(standing.head) if lines is None else lines.head
+        if head is not None and (lines is None or lines.limits.version != standing.controls_version):
             # A session that only releases events must reopen lines by the limits of those that take them.
-            lines = Lines(self.store, rules if self.prefetch else head.rules, head, self.store.retry_check)
+            lines = self._new_lines(rules if self.prefetch else head.rules, head, standing)
         outdated = None
         if lines is not None:
             # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
-            has_other_rules = lines.head.rules != rules and holder == max(standing.subscribers, default=None)
+            is_newest = holder == max(standing.subscribers, default=None)
+            if is_newest and rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
+                lines.head.rules = rules  # Release 0.6 drops the total whenever it saves the head.
+            has_other_rules = is_newest and lines.head.rules != rules
             has_strangers = not standing.holders <= lines.head.holders
             if standing.now < lines.head.saved_at - CLOCK_SET_BACK:
                 lines = None
@@ -292,7 +323,7 @@ class KeyedSubscription:
                 lines = None
         if lines is None and holder not in standing.subscribers:
             return None
-        lines = lines or Lines(self.store, rules, None, self.store.retry_check)
+        lines = lines or self._new_lines(rules, None, standing)
         lines.begin(standing.now)
         if outdated is not None:
             lines.keep_timers_of(outdated)
@@ -301,10 +332,16 @@ class KeyedSubscription:
             self._has_arrivals = True
         return lines
 
+    def _new_lines(self, rules: KeyRules, head: Head | None, standing: RoundStart) -> Lines:
+        if (self._limits.rules, self._limits.version) != (rules, standing.controls_version):
+            self._limits = LineLimits(self.store, rules, standing.controls_version)
+        return Lines(self.store, self._limits, head, self.store.retry_check)
+
     def _release(self, lines: Lines, standing: RoundStart) -> None:
         """Releases the events that this session no longer holds, and those of sessions that have left."""
         holder = self.store.holder
         lines.wake()
+        lines.apply_controls()
         for line, seconds in self._holds.items():
             lines.hold(line, seconds)
         absent = lines.head.holders - standing.subscribers - {holder}
@@ -314,8 +351,8 @@ class KeyedSubscription:
         ):
             lines.reconcile(absent, self.store.claims())
             self._reconciled_at = standing.now
-        gone = lines.held_events(holder).keys() - self._held
-        lines.refund(holder, [number for number in gone & self._rated.keys() if self._rated[number].is_unstarted])
+        gone = lines.held_events(holder).keys() - self._held.keys()
+        lines.refund(holder, gone & self._unstarted)
         lines.release(holder, gone & self._deleted)
         for number in gone - self._deleted:
             if number in self._retries:
@@ -380,12 +417,31 @@ class KeyedSubscription:
         room = min(MAX_FOLLOWERS, demand.slots * demand.followers) - (held - lines.runnable_count(self.store.holder))
         return min(room, self.prefetch - held) if demand.is_strict else room
 
+    def _changed_limits(self, lines: Lines, taken: Sequence[Taken]) -> dict[int, LimitedLines | None]:
+        """Returns the limits of the events that this round has taken, and of all held ones if a control has changed.
+        It also caches the limits of the hand, which are needed between two rounds."""
+        if not lines.limits.version and lines.rules.total is None:
+            return {}
+        hand = lines.held_events(self.store.holder)
+        lines.limits.load(name for event in hand.values() for name in event.path)
+        numbers = [event.number for event in taken] if lines.limits.version == self.controls_version else list(hand)
+        return {number: lines.limited_lines(hand[number].path) for number in numbers}
+
+    def _announce_limits(self, limits: Mapping[int, LimitedLines | None], new: Mapping[int, Delivery]) -> None:
+        """Gives the deliveries their limits, and recalls those that the session has received under others."""
+        outdated = set()
+        for number, limited_lines in limits.items():
+            if number in new:
+                new[number].limits = limited_lines
+            elif number in self._held and self._held[number].limits != limited_lines:
+                self._held[number].limits = limited_lines
+                outdated.add(self._held[number])
+        if outdated:
+            self._recall(outdated)
+
     def _received(self, taken: Sequence[Taken], deliveries: Mapping[int, Delivery]) -> None:
         """Records the result of a committed round."""
-        throttle = self.demand.rules.throttle
-        if throttle is not None and throttle.interval:
-            self._rated = {number: self._rated[number] for number in self._held & self._rated.keys()}
-            self._rated.update(deliveries)
+        self._unstarted.clear()
         self._holds.clear()
         self._held.update(deliveries)
         self._retries.clear()
@@ -413,6 +469,7 @@ class KeyedSubscription:
         self.is_owed = self.has_room and lines.is_startable
         self.backlog = backlog_of(lines)
         self.has_more = self.is_owed or bool(self._deleted) or (self._has_arrivals and self.prefetch > 0)
+        self.has_more |= lines.has_unapplied_controls
         if self.has_more:
             self.look()
         if is_taking:

@@ -1,11 +1,13 @@
 """The stored lines of one queue: which of them are open, where each waits in its parent, and their timers."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import msgpack
 
-from postroom.base.policy.key_rules import ORDER, QUEUE, KeyRules, LinePath
+from postroom.base.policy.key_rules import ORDER, QUEUE, LinePath
 
+from .controls import LineLimits
 from .fifos import Fifos
 from .rows import FORMAT, HEAD, Deferral, Head, KeyState, Line, Row, RowCache, RowSource
 
@@ -25,13 +27,19 @@ _EMPTY_LINE: Final = msgpack.encode([])
 class LineTree:
     """The lines of one queue at the broker's time ``now``. ``Lines`` describes the arguments."""
 
-    def __init__(self, source: RowSource, rules: KeyRules, head: Head | None, retry_check: float) -> None:
-        self.head = Head(FORMAT, rules) if head is None else head
+    def __init__(self, source: RowSource, limits: LineLimits, head: Head | None, retry_check: float) -> None:
+        self.head = Head(FORMAT, limits.rules, controls_version=limits.version) if head is None else head
         self.rows = RowCache(source, is_empty=head is None)
-        self.limits = rules.limits()
+        self.limits = limits
         self.now = 0.0
         self._retry_check = retry_check
         self._saved_head = b"" if head is None else msgpack.encode(head)
+
+    def load(self, names: Iterable[str]) -> None:
+        """Reads these lines and their controls, so that each does not take a query of its own."""
+        names = list(names)
+        self.rows.load(names)
+        self.limits.load(names)
 
     def fifos(self, name: str) -> Fifos:
         return Fifos(self.rows, name, self.line(name))
@@ -43,8 +51,10 @@ class LineTree:
         return self._is_open(name, self.line(name))
 
     def _is_open(self, name: str, line: Line) -> bool:
-        limit = self.limits[name[:1]][0]
-        return line.closed_until <= self.now and not 0 < limit <= sum(line.running.values())
+        limits = self.limits.of(name)
+        if limits.is_paused or line.closed_until > self.now:
+            return False
+        return not 0 < limits.at_once <= sum(line.running.values())
 
     def offer(self, name: str) -> None:
         """Appends a line that could start an event to its parent, and so on upwards."""
@@ -109,6 +119,7 @@ class LineTree:
         self.rows.saved()
         busiest = sorted(self.head.busiest.items(), key=lambda item: (-item[1].count, item[0]))
         self.head.busiest = dict(busiest[:MAX_BUSIEST])
+        self.limits.load([QUEUE, *self.head.busiest])  # The report needs them after the round.
         if not rows and msgpack.encode(self.head) == self._saved_head:
             return []
         self.head.saved_at = self.now
@@ -120,6 +131,7 @@ class LineTree:
             if not value and key[:1] == HAND:
                 self.head.holders.discard(int(key[1:]))
             return self.rows.save(key, value or None)
+        self._count_paused(key, value)
         timer = self._timer_of(key, value)
         if timer is not None:
             self.head.next_timer = min(self.head.next_timer, timer)
@@ -133,6 +145,11 @@ class LineTree:
             self.head.busiest.pop(key, None)
         is_in_use = value.waiting or value.count or value.running or value.offered or timer is not None
         return self.rows.save(key, value if is_in_use else None, timer)
+
+    def _count_paused(self, name: str, line: Line) -> None:
+        paused_count = line.count if line.count and self.limits.of(name).is_paused else 0
+        self.head.paused = max(0, self.head.paused + paused_count - line.paused_count)
+        line.paused_count = paused_count
 
     def _timer_of(self, name: str, line: Line) -> float | None:
         """Returns when the line must be looked at again: when it opens, or to check that its retry still exists."""

@@ -72,7 +72,7 @@ class UniqueKeys:
             return None
         if event.keep == "latest":
             line.kept = None
-        if self._tree.limits[leaf(path)[:1]][0] != 1:
+        if self._tree.limits.of(leaf(path)).at_once != 1:
             line.started = event
         return event
 

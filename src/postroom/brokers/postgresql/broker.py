@@ -19,9 +19,9 @@ from postroom.brokers.tables.watch import own
 
 from . import address, claims, deletion, faults, liveness, offsets
 from .connection import Connection
+from .controls import PostgreSQLControls
 from .drain import taker
 from .lanes import lane_of, queue_of
-from .line_statements import ONE_ROW
 from .link import Link
 from .pauses import SET_PAUSED
 from .publish import Publisher
@@ -73,6 +73,7 @@ class PostgreSQLBroker(TableBroker):
         self._streams: dict[int, Streams] = {}
         self.transactions = Transactions(self._server, self._publisher, publish_timeout)
         self.results = results(self._server)
+        self.controls = PostgreSQLControls(self._rows)
 
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
         from postroom.brokers.tables.session import TableSession
@@ -223,10 +224,6 @@ class PostgreSQLBroker(TableBroker):
         with self._use() as connection:
             rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
             return sum(connection.change(APPEND_AGAIN, *row) for row in rows)
-
-    def _line_row(self, queue: str, key: str) -> bytes | None:
-        rows = self._rows(ONE_ROW, queue, key.encode())
-        return rows[0][0] if rows else None
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         with self._apart() as connection, taker(connection) as taking:

@@ -20,6 +20,8 @@ WITH unused AS (
     DELETE FROM postroom.lines USING unused WHERE queue = $1
 ), holds AS (
     DELETE FROM postroom.held_queues USING unused WHERE queue = $1
+), controls AS (
+    DELETE FROM postroom.controls USING unused WHERE queue = $1
 ), queues AS (
     DELETE FROM postroom.queues USING unused WHERE name = $1
 )

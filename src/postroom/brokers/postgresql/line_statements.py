@@ -9,6 +9,7 @@ from typing import Final
 from postroom.base.wire import headers as h
 
 from .claims import EXCLUSIVE_PLACE, late_events
+from .control_statements import newest_version
 from .lanes import LINES
 from .liveness import IS_REGISTERED
 from .pauses import is_open
@@ -37,18 +38,21 @@ def _subscribers(queue: str) -> str:
 STANDING: Final = f"""
 SELECT EXISTS (SELECT {IS_REGISTERED.format("$2")}), {NOW}, version, CASE WHEN version <> $3 THEN state END,
        coalesce(reserved_by <> $2 AND reserved_until > {NOW}, false), {_subscribers("$1")},
-       EXISTS (SELECT FROM postroom.queues WHERE name = $1 AND paused), {_HAS_FOREIGN}
+       EXISTS (SELECT FROM postroom.queues WHERE name = $1 AND paused), {_HAS_FOREIGN}, {newest_version("$1")}
 FROM (SELECT) one LEFT JOIN {_newest(_NO_KEY, "*")} head ON true
 """  # noqa: S608
 
-# $1 queues, $2 the versions that the session has seen, or 0, $3 the subscribers that it has seen, with commas
+# $1 queues, $2 the versions that the session has seen, or 0, $3 the subscribers that it has seen, with commas,
+# $4 the versions of the controls that it has seen
 CHANGES: Final = f"""
-SELECT name FROM unnest($1::text[], $2::bigint[], $3::text[]) seen (name, seen_version, seen_subscribers)
+SELECT name FROM unnest($1::text[], $2::bigint[], $3::text[], $4::bigint[])
+    seen (name, seen_version, seen_subscribers, seen_controls)
 WHERE coalesce({_newest(_NO_KEY, "version", "name")}, 0) <> seen_version
+   OR {newest_version("name")} <> seen_controls
    OR ARRAY(SELECT unnest({_subscribers("name")}) ORDER BY 1) <> string_to_array(seen_subscribers, ',')::bigint[]
    OR (SELECT true FROM postroom.subscriptions WHERE queue = name LIMIT 1)
 """  # noqa: S608
-"""Tells a poll in which of these queues other sessions have changed the lines, or have come or gone."""
+"""Tells a poll in which of these queues the lines or the controls have changed, or sessions have come or gone."""
 
 # $2 session
 RESERVE: Final = f"""

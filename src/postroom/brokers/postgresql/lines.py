@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, msgpack
 
+from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row
@@ -20,10 +21,12 @@ from postroom.brokers.lines.subscription import Conflict, LineStore, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import decoded
+from postroom.brokers.tables.controls import controls_in, stored_key
 
 from . import arrays, claims
 from . import line_statements as sql
 from .connection import Connection
+from .control_statements import CONTROL_STATEMENTS
 from .lanes import LINES, URGENT, event_number, lanes, split_number
 from .turn import Claim, Subscription, new_claim_id
 
@@ -86,7 +89,8 @@ class PostgreSQLLines(LineStore):
                 trip.execute(claims.LOCK, (self._lock,))
                 trip.execute(sql.RESERVE, (self._queue, self.holder))
             result = trip.execute(sql.STANDING, (self._queue, self.holder, known_version or 0), binary=True)
-        ((registered, self._now, self._version, head, is_taken, subscribers, paused, foreign),) = result.fetchall()
+        (row,) = result.fetchall()
+        registered, self._now, self._version, head, is_taken, subscribers, paused, foreign, controls_version = row
         if not registered:
             raise Lost
         if is_taken:
@@ -95,7 +99,15 @@ class PostgreSQLLines(LineStore):
         self._is_discarded = self._version is None or head == b""
         is_held_back = self._subscription.keys_held_back and self._subscription.is_exclusive
         is_closed = paused or self._subscription.paused or is_held_back  # Only the poll reads the queue's hold.
-        return RoundStart(self._now, self._version, head, frozenset(subscribers), is_closed, foreign)
+        return RoundStart(
+            self._now,
+            self._version,
+            head,
+            frozenset(subscribers),
+            is_closed,
+            foreign,
+            controls_version=controls_version,
+        )
 
     def _put_up_fence(self) -> None:
         schema = self._connection.server.schema
@@ -124,6 +136,13 @@ class PostgreSQLLines(LineStore):
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
         return {number: decoded(headers) for number, headers in self._by_number(sql.EXISTING, numbers).items()}
+
+    def controls(self, keys: Collection[str]) -> list[Control]:
+        wanted = arrays.texts([stored_key(key) for key in keys])
+        return controls_in(self._connection.execute(CONTROL_STATEMENTS.of_keys, (self._queue, wanted)))
+
+    def changed_controls(self, after: int, most: int) -> list[Control]:
+        return controls_in(self._connection.execute(CONTROL_STATEMENTS.changed, (self._queue, after, most)))
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return self._by_number(sql.BODIES, numbers)

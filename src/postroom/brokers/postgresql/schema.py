@@ -11,6 +11,7 @@ it has marked since. Here a claim writes one row for many events:
   whose holders keep other sessions out of the lane.
 - ``lines``: the order in which the events of a queue with keys may start (``lines.py``). It is derived from the rest.
 - ``held_queues``: until when a ``Retry`` has held a whole queue (``pauses.py``).
+- ``controls``: the limits and pauses that were set at run time (``control_statements.py``).
 - ``sessions``: the sessions that may hold events. A session that was removed can settle nothing.
 - ``epoch``: one row that shows whether the database has crashed or moved since these were written (``epoch.py``).
 
@@ -26,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from postroom.errors import BrokerError
 
-from . import cancellations
+from . import cancellations, control_statements
 from .by_id import ID_INDEXES
 from .namespace import lock_number, within
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module witho
 
 SCHEMA: Final = "postroom"
 
-VERSION: Final = 5
+VERSION: Final = 6
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with upgraded tables, because upgrades only add to the schema. An incompatible upgrade
@@ -228,6 +229,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.lines (
         cancellations.FUNCTION,
         'CREATE TABLE IF NOT EXISTS postroom.held_queues (queue text COLLATE "C" PRIMARY KEY, until float8 NOT NULL)',
     ),
+    5: control_statements.CREATE,
 }
 """The statements that upgrade each version to the next. They also run in a new schema. Prefer new tables to new
 columns, because ALTER TABLE waits for all transactions that use the table. Write ``IF NOT EXISTS``: if all tables are

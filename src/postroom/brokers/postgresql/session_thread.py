@@ -543,12 +543,12 @@ class PostgreSQLThread(SessionThread[Subscription]):
             if not was_open and subscription.queue in self.keyed:
                 self.keyed[subscription.queue].look()
 
-    def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str]]:
+    def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str], list[int]]:
         """Returns the parameters of ``CHANGES`` for these queues."""
         seen = [self.keyed[queue].seen or (None, frozenset()) for queue in queues]
         versions = [version or 0 for version, _ in seen]
         subscribers = [",".join(map(str, sorted(sessions))) for _, sessions in seen]
-        return queues, versions, subscribers
+        return queues, versions, subscribers, [self.keyed[queue].controls_version for queue in queues]
 
     def _look_at_changed_lines(self, changed: set[str]) -> None:
         """Asks for a round in each queue with lines that has new events, or whose lines have ``changed``."""

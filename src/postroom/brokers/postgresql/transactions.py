@@ -19,14 +19,17 @@ from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict
 
 from postroom.base.databases.connections import ConnectionTarget, Execute
+from postroom.base.policy.controls import decode_controls
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.questions import Cancelling
 from postroom.brokers.tables.columns import encoded
 from postroom.errors import BrokerError, OutboxError
 
-from . import cancellations
+from . import cancellations, control_statements
 from .connection import Server
+from .controls import encoded_controls
 from .lanes import lane_of, lanes
 from .namespace import within
 from .offsets import IN_TRANSACTION
@@ -87,6 +90,13 @@ SELECT 1 WHERE 3 = (
       AND has_table_privilege(its.oid, 'SELECT') AND has_table_privilege(its.oid, 'DELETE'))
 AND {_IS_HERE}
 """  # noqa: S608
+_MAY_CHANGE_CONTROLS: Final = f"""
+SELECT 1 WHERE 8 = (
+    SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace,
+        unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) privilege
+    WHERE nspname = %s AND relname IN ('controls', 'control_changes') AND has_table_privilege(its.oid, privilege))
+AND {_IS_HERE}
+"""  # noqa: S608
 _HAS_OUTBOX: Final = "SELECT 1 WHERE has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT')"
 _MAY_WRITE_OUTBOX: Final = f"{_HAS_OUTBOX} AND has_table_privilege(to_regclass('postroom_outbox'), 'INSERT')"
 _IN_OUTBOX: Final = "SELECT 1 FROM postroom_outbox WHERE queue = %s LIMIT 1"
@@ -123,6 +133,8 @@ class Transactions:
     def insert(
         self, place: ConnectionTarget, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
+        if queue == CONTROLS:
+            return self._change_controls(place, execute, messages)
         table = "entries" if is_stream(queue) else "delayed" if delay > 0 else "events"
         values: list[Any] = [delay] if table == "delayed" else []
         its_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
@@ -134,6 +146,15 @@ class Transactions:
             return None
         self._publisher.declare(queue)
         return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
+
+    def _change_controls(
+        self, place: ConnectionTarget, execute: Execute, messages: Sequence[Message]
+    ) -> Callable[[], None] | None:
+        if not self._if_here(place, execute, CONTROLS, _MAY_CHANGE_CONTROLS, [self._server.schema]):
+            return None
+        statement = within(control_statements.request("%s"), self._server.schema)
+        execute(statement, [encoded_controls(decode_controls(messages))])
+        return lambda: None  # Consumers find the change in their next poll.
 
     def results_table(self) -> str:
         return within("postroom.results", self._server.schema)

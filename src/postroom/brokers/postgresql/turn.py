@@ -373,7 +373,7 @@ class Turn:
         self._delete_empty()
         for delivery in self.deliveries:
             if (keyed := self._keyed.get(delivery.queue)) is not None:
-                keyed.adopted([event_number(self._in_hand[delivery.tag].lane, delivery.tag)])
+                keyed.adopted({event_number(self._in_hand[delivery.tag].lane, delivery.tag): delivery})
         # The events of a key may be in several claims.
         self.deliveries.sort(key=lambda delivery: delivery.tag if delivery.queue in self._keyed else 0)
 

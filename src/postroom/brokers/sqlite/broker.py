@@ -26,7 +26,7 @@ from postroom.errors import BrokerError, SettingsError
 
 from . import cleanup, deletion, faults, liveness, streams, wake
 from .connection import Handle
-from .lines import escaped_key
+from .controls import SQLiteControls
 from .publish import Publisher
 from .results import results
 from .schema import BLOCKED, DELAYED, READY, declare, queue_id
@@ -38,7 +38,6 @@ from .statements import (
     DELETE_UNHELD,
     DELETE_WAITING,
     HOLDERS,
-    LINE_ROW,
     READY_TO_MOVE,
     REQUEUE,
     STATEMENTS,
@@ -77,6 +76,7 @@ class SQLiteBroker(TableBroker):
         self._handle = Handle(self.path)
         self._publisher = Publisher(self.path)
         self.results = results(self.path)
+        self.controls = SQLiteControls(self._rows, self._writing)
 
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
         from postroom.brokers.tables.session import TableSession
@@ -232,10 +232,6 @@ class SQLiteBroker(TableBroker):
         rows = [(encoded(event.headers), number, event.id) for number, event in events]
         with self._writing() as connection:
             return connection.executemany(APPEND_AGAIN, rows).rowcount
-
-    def _line_row(self, queue: str, key: str) -> bytes | None:
-        rows = self._rows(LINE_ROW, queue, escaped_key(key))
-        return rows[0][0] if rows else None
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         self._release_dead_sessions()

@@ -30,6 +30,7 @@ def delete_queue(connection: sqlite3.Connection, queue: str) -> bool:
         return False
     connection.execute("DELETE FROM lines WHERE queue = ?", (number,))
     connection.execute("DELETE FROM held_queues WHERE queue = ?", (number,))
+    connection.execute("DELETE FROM controls WHERE queue = ?", (queue,))
     connection.execute("UPDATE queues SET paused = 0 WHERE id = ?", (number,))
     connection.execute("INSERT OR IGNORE INTO deleted_queues VALUES (?)", (number,))
     return True

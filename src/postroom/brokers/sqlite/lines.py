@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import Row
@@ -21,16 +22,18 @@ from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import valid
+from postroom.brokers.tables.controls import BY_VERSION, controls_in, stored_key
 
 from . import wake
 from .claims import HEADERS, OTHERS, URGENT, claim_numbers, decode_rows, exact
 from .connection import Handle
 from .pauses import IS_OPEN
-from .schema import BLOCKED, IN_HAND, NEXT_URGENT, NONE, READY
+from .schema import BLOCKED, CONTROL_STATEMENTS, IN_HAND, NEXT_URGENT, NONE, READY
 
 _STANDING: Final = f"""
 SELECT EXISTS (SELECT 1 FROM holds WHERE id = ?2), (SELECT NOT {IS_OPEN} FROM queues WHERE id = ?1),
        version, CASE WHEN version IS NOT ?3 THEN state END,
+       (SELECT coalesce(max(version), 0) FROM controls WHERE controls.queue = ?4 AND {BY_VERSION}),
        (SELECT json_group_array(hold) FROM subscriptions WHERE queue = -?1),
        (SELECT json_group_array(hold) FROM subscriptions WHERE queue = ?1),
        (SELECT json_group_array(id) FROM holds
@@ -96,8 +99,8 @@ class SQLiteLines(LineStore):
 
     def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         self._passed.clear()
-        ((registered, paused, self._version, head, *lists),) = self._connection.execute(
-            _STANDING, (self._number, self.holder, known_version)
+        ((registered, paused, self._version, head, controls_version, *lists),) = self._connection.execute(
+            _STANDING, (self._number, self.holder, known_version, self._queue)
         ).fetchall()
         if not registered:
             raise Lost
@@ -105,18 +108,34 @@ class SQLiteLines(LineStore):
         # A limited session of release 0.4 stands by if it has subscribed later. Any other shows itself by its events.
         foreign = everyone - subscribers
         has_foreign = bool(foreign & holders) or min(everyone, default=None) in foreign
-        return RoundStart(time.time(), self._version, head, subscribers, bool(paused), has_foreign, holders)
+        return RoundStart(
+            time.time(),
+            self._version,
+            head,
+            subscribers,
+            is_paused=bool(paused),
+            has_foreign=has_foreign,
+            holders=holders,
+            controls_version=controls_version,
+        )
 
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
         states = msgspec.json.decode(self._value(_READ, self._number, _json([escaped_key(key) for key in keys])))
-        return {_unescaped(key): bytes.fromhex(state) for key, state in states.items()}
+        return {unescaped_key(key): bytes.fromhex(state) for key, state in states.items()}
 
     def timers(self, since: float, most: int) -> list[tuple[str, float]]:
         timers = msgspec.json.decode(self._value(_TIMERS, self._number, since - 0.001, most))
-        return [(_unescaped(key), float(timer)) for key, timer in timers]
+        return [(unescaped_key(key), float(timer)) for key, timer in timers]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
         return {seq: valid(headers) for seq, headers in decode_rows(self._value(_EXISTING, str(list(numbers))))}
+
+    def controls(self, keys: Collection[str]) -> list[Control]:
+        wanted = _json([stored_key(key) for key in keys])
+        return controls_in(self._connection.execute(CONTROL_STATEMENTS.of_keys, (self._queue, wanted)))
+
+    def changed_controls(self, after: int, most: int) -> list[Control]:
+        return controls_in(self._connection.execute(CONTROL_STATEMENTS.changed, (self._queue, after, most)))
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return dict(self._connection.execute(_BODIES, (_json(list(numbers)),)).fetchall())
@@ -209,5 +228,5 @@ def escaped_key(key: str) -> str:
     return key.replace("\1", "\1\1").replace("\0", "\1\2")
 
 
-def _unescaped(key: str) -> str:
+def unescaped_key(key: str) -> str:
     return "\1".join(part.replace("\1\2", "\0") for part in key.split("\1\1")) if "\1" in key else key

@@ -22,7 +22,8 @@ others get the highest number plus 1 from SQLite. So that this is above 0, the r
 
 A row of ``holds`` is a session. ``events.holder`` and ``subscriptions.hold`` have its ``id``. ``lines`` has the order
 in which the events of a queue with keys may start (``lines.py``). ``held_queues`` says until when a ``Retry`` has
-held a whole queue (``pauses.py``). ``deleted_queues`` hides rows of ``queues`` (``deletion.py``).
+held a whole queue (``pauses.py``). ``deleted_queues`` hides rows of ``queues`` (``deletion.py``). ``controls`` has
+the limits and pauses that were set at run time (``controls.py``).
 """
 
 import sqlite3
@@ -31,6 +32,7 @@ from typing import Final
 
 from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.brokers.tables import results
+from postroom.brokers.tables.controls import ControlStatements
 from postroom.errors import BrokerError
 
 READY: Final = 0
@@ -54,12 +56,14 @@ CASE WHEN key IS NOT NULL AND EXISTS (
 ) THEN {BLOCKED} ELSE {READY} END"""  # noqa: S608
 """SQL for the state of an event that returns from a session, which may have held several of its key."""
 
-VERSION: Final = 10
+VERSION: Final = 11
 """The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
 """Old processes keep working with an upgraded file, because upgrades only add to the schema. An incompatible upgrade
 raises the version to the next multiple of this number, and old processes then refuse the file."""
 OLDEST_SQLITE: Final = (3, 26)
+
+CONTROL_STATEMENTS: Final = ControlStatements("controls", "?", "IN (SELECT value FROM json_each(?2))")
 
 TABLES: Final = (
     """
@@ -169,6 +173,18 @@ CREATE TABLE IF NOT EXISTS lines (
     PRIMARY KEY (queue, key)
 ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS lines_by_timer ON lines (queue, timer) WHERE timer IS NOT NULL",
+    """
+CREATE TABLE IF NOT EXISTS controls (
+    queue TEXT NOT NULL,
+    key TEXT NOT NULL,
+    setting TEXT NOT NULL,
+    value REAL,
+    fields TEXT NOT NULL,
+    changed_at REAL NOT NULL,
+    version INTEGER NOT NULL,
+    PRIMARY KEY (queue, key, setting)
+) WITHOUT ROWID""",
+    *CONTROL_STATEMENTS.create_indexes,
     *results.SQLITE,
     f"PRAGMA application_id = {BROKER_FILE_ID}",
 )

@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.policy.controls import decode_controls
 from postroom.base.policy.overlap import Unfinished
 from postroom.base.wire.headers import KEY, NOT_BEFORE, revived
 from postroom.base.wire.message import Headers, Message, may_be_id
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
@@ -23,9 +25,10 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Browsed, Figures, found_ready
 from postroom.brokers.lines.backlog import with_debounce
 from postroom.brokers.questions import ANSWER_TIMEOUT
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, PublishUnknown
 
 from .columns import message
+from .controls import TableControls
 from .publish import TablePublisher
 
 if TYPE_CHECKING:
@@ -101,6 +104,7 @@ class TableBroker(Broker):
 
     statements: ClassVar[Statements]
     results: ResultsThread
+    controls: TableControls
     _publisher: TablePublisher
 
     def __init__(self) -> None:
@@ -139,10 +143,6 @@ class TableBroker(Broker):
         """Does what ``_set_headers`` does, and moves each event atomically to the end of its queue."""
 
     @abstractmethod
-    def _line_row(self, queue: str, key: str) -> bytes | None:
-        """Returns the state in a row of the queue's lines, if that exists."""
-
-    @abstractmethod
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         """Yields all ready events in batches. Deletes each batch when the next one is requested."""
 
@@ -155,7 +155,15 @@ class TableBroker(Broker):
         """Returns a reader of this process's replies, with a new address."""
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
-        self._publisher.publish(queue, messages, delay, timeout)
+        if queue != CONTROLS:
+            self._publisher.publish(queue, messages, delay, timeout)
+            return
+        controls = decode_controls(messages)
+        try:
+            self.controls.change(controls)
+        except BrokerError as error:
+            text = f"the limits of queue {controls[0].queue!r} may or may not be changed: {error}; set them again"
+            raise PublishUnknown(text, [change.id for change in messages]) from error
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         """Publishes a request, and blocks until it is committed. The future ``reply`` gets the reply later. Raises
@@ -251,7 +259,7 @@ class TableBroker(Broker):
         rows = self._rows(self.statements.find, queue, event_id)
         if not rows:
             return None
-        return with_debounce(_found(rows[0]), partial(self._line_row, queue), time.time())
+        return with_debounce(_found(rows[0]), partial(self.controls.line_row, queue), time.time())
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
         rows = self._rows(self.statements.unfinished, queue, list(event_ids))

@@ -131,9 +131,9 @@ class TableSession(Session):
         if tags:
             self._thread.commands.put(Command(lambda turn: turn.give_back(tags), self._generation), urgent=True)
 
-    def hold(self, delivery: Delivery, seconds: float) -> None:
+    def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
         queue = delivery.queue
-        line = self._held_line(delivery)
+        line = "" if whole_queue else self._held_line(delivery)
         self._unstored_holds.append((queue, line))
         stored: asyncio.Future[bool | Refused] = self._loop.create_future()
         stored.add_done_callback(lambda _: self._unstored_holds.remove((queue, line)))

@@ -8,9 +8,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, ClassVar, Generic
 
 from postroom.brokers.lines.subscription import KeyedSubscription, LineStore
+from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
 from .claims import Pause, TableSubscription
@@ -127,10 +129,14 @@ class SessionThread(ABC, Generic[S]):
             return
         keyed = self.keyed.get(subscription.queue)
         if keyed is None:
-            keyed = KeyedSubscription(new_store(), subscription.prefetch, subscription.demand)
+            recall = partial(self._recall, subscription.queue)
+            keyed = KeyedSubscription(new_store(), subscription.prefetch, subscription.demand, recall)
             self.keyed[subscription.queue] = keyed
         elif (keyed.prefetch, keyed.demand) != (subscription.prefetch, subscription.demand):
             keyed.change(subscription.prefetch, subscription.demand)
+
+    def _recall(self, queue: str, deliveries: set[Delivery]) -> None:
+        self._post(self._session.tell, lambda listener: listener.on_recall(queue, deliveries.__contains__))
 
     def _report_pause(self, subscription: TableSubscription, pause: Pause | None) -> None:
         """Tells the loop if the queue's pause or hold has begun, changed or ended."""

@@ -280,7 +280,11 @@ class Deliveries:
         self.queues[queue].subscription.paused = False
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        self.settlement.give_back(self.queues[queue].withdraw(lambda event: which(event.delivery)))
+        state = self.queues[queue]
+        if state.gate.returns_in_place:
+            self.holds.give_back(state, lambda event: which(event.delivery))
+        else:
+            self.settlement.give_back(state.withdraw(lambda event: which(event.delivery)))
 
     def on_question(self, question: Question) -> Answer:
         if isinstance(question, StatusQuestion):

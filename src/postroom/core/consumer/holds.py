@@ -57,10 +57,10 @@ class Holds:
         if not isinstance(outcome, Failed) or not outcome.hold:
             return
         (event,) = events
-        line = self._line_of(queue, event)
+        line = QUEUE if outcome.hold == "queue" else self._line_of(queue, event)
         seconds = outcome.after
         if self._session.stores_holds and (line == QUEUE or queue.name not in self.local_rules):
-            self._session.hold(event.delivery, seconds)
+            self._session.hold(event.delivery, seconds, whole_queue=line == QUEUE)
             self._take_back(queue, line)
         elif line == QUEUE:
             if not self.keeps_queue(queue):
@@ -138,7 +138,10 @@ class Holds:
 
     def _take_back(self, queue: QueueState, line: str) -> None:
         """Returns the line's unstarted events to the broker."""
-        which = partial(self._is_in_line, queue, line)
+        self.give_back(queue, partial(self._is_in_line, queue, line))
+
+    def give_back(self, queue: QueueState, which: Callable[[InFlightEvent], bool]) -> None:
+        """Returns the selected events to the broker unless they have started, also those that executors have."""
         self._recall(queue, which)
         self._settlement.give_back(queue.withdraw(which))
 

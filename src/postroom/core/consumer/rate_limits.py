@@ -11,10 +11,10 @@ import heapq
 import random
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from postroom.base.policy.key_rules import Throttle
+from postroom.base.policy.key_rules import LimitedLines, Limits, Throttle
 from postroom.base.policy.report import Limited
 from postroom.base.wire import headers as h
 from postroom.brokers.lines.lines import START_TOLERANCE
@@ -36,11 +36,14 @@ DOUBLE_AFTER: Final = 8  # postponements of an event before its delays double
 MAX_DOUBLINGS: Final = 8
 MAX_KEYS: Final = 10_000
 
+Pace = tuple[str, float]
+"""A line's name with its interval. When a control changes the rate, the broker alone times the next start."""
+
 
 class RateLimits:
     def __init__(self, throttle: Throttle) -> None:
-        self.throttle = throttle
-        self._next: dict[str, float] = {}  # by key: when the next event may start, by time.monotonic
+        self._set_throttle(throttle)
+        self._next: dict[Pace, float] = {}  # when the next event may start, by time.monotonic
         self._checked = 0.0  # when ``start_next`` last read the clock
         self._put_off: list[tuple[float, str]] = []  # a heap of postponed events: (due time, key)
         self._put_off_of: Counter[str] = Counter()  # their number by key
@@ -50,9 +53,15 @@ class RateLimits:
         if throttle != self.throttle:  # the estimates for postponed events no longer hold
             self._put_off.clear()
             self._put_off_of.clear()
-        self.throttle = throttle
+        self._set_throttle(throttle)
         latest = time.monotonic() + throttle.interval
-        self._next = {key: min(moment, latest) for key, moment in self._next.items()}
+        for (line, _), moment in list(self._next.items()):
+            self._next[line, throttle.interval] = min(moment, latest)
+
+    def _set_throttle(self, throttle: Throttle) -> None:
+        self.throttle = throttle
+        self._level = throttle.level
+        self._declared = Limits(throttle.at_once, throttle.interval)
 
     def prefetch(self, slots: int) -> int:
         """Returns the prefetch for a queue with these limits and ``slots``. With one rate for the whole queue, it is
@@ -69,42 +78,38 @@ class RateLimits:
         """Returns the oldest waiting event that may start now, if any, and counts it as started. ``running`` are the
         events in executors, and ``unstarted`` those of them that have not begun. An unstarted event blocks its key,
         because a busy machine could otherwise start several at the same moment."""
-        at_once, interval = self.throttle.at_once, self.throttle.interval
         now = self._checked = time.monotonic()
-        if interval:
-            for key in map(self._key, unstarted):
-                self._next[key] = max(self._next.get(key, 0.0), now + min(UNSTARTED_INTERVAL, interval))
-        busy = Counter(self._key(event) for event in running)
+        for event in unstarted:
+            for pace in self._paces(event):
+                self._next[pace] = max(self._next.get(pace, 0.0), now + min(UNSTARTED_INTERVAL, pace[1]))
+        busy = self._count_by_line(running)
         for event in waiting:
-            key = self._key(event)
             headers = event.delivery.message.headers
-            if interval and h.DEADLINE in headers and h.has_expired(headers, time.time()):
+            if h.DEADLINE in headers and self._paces(event) and h.has_expired(headers, time.time()):
                 return event  # Its executor only drops it.
-            if (at_once and busy[key] >= at_once) or self._next.get(key, 0.0) > now:
-                continue
-            self.started(event)
-            return event
+            if self._is_below_limits(event, busy) and self._next_start(event) <= now:
+                self.started(event)
+                return event
         return None
 
     def started(self, event: InFlightEvent) -> None:
-        """Counts the event's start against the rate limit."""
-        now, key = time.monotonic(), self._key(event)
+        """Counts the event's start against the rate limits."""
+        now = time.monotonic()
         event.delivery.is_unstarted = False
-        if self.throttle.interval:
-            if len(self._next) > MAX_KEYS:
-                self._next = {key: moment for key, moment in self._next.items() if moment > now}
-            self._next[key] = max(self._next.get(key, 0.0), now - START_TOLERANCE) + self.throttle.interval
+        if len(self._next) > MAX_KEYS:
+            self._next = {pace: moment for pace, moment in self._next.items() if moment > now}
+        for pace in self._paces(event):
+            self._next[pace] = max(self._next.get(pace, 0.0), now - START_TOLERANCE) + pace[1]
 
-    def saved_up(self, started: InFlightEvent, waiting: Iterable[InFlightEvent]) -> set[InFlightEvent]:
-        """Returns the events that have piled up behind ``started``, in its key, while no thread was free.
+    def saved_up(self, started: InFlightEvent, waiting: Collection[InFlightEvent]) -> set[InFlightEvent]:
+        """Returns the events that have piled up behind ``started``, in its lines, while no thread was free.
 
         A broker with lines counts an event against the rate when it delivers it, and gives the following starts to
         any consumer. So these events would start on top of the rate, and must be delivered again."""
-        if not self.throttle.interval:
-            return set()
-        key = self._key(started)
-        behind = [event for event in waiting if self._key(event) == key and not event.is_start_recorded]
-        surplus = set(behind[int(MAX_SAVED_UP / self.throttle.interval) :])
+        surplus: set[InFlightEvent] = set()
+        for pace in self._paces(started):
+            behind = [event for event in waiting if pace in self._paces(event) and not event.is_start_recorded]
+            surplus.update(behind[int(MAX_SAVED_UP / pace[1]) :])
         for event in surplus:
             event.delivery.is_unstarted = False  # The late start has used its share of the rate.
         return surplus
@@ -113,16 +118,15 @@ class RateLimits:
         """Returns whether the limits let the suspect start beside the ``running`` events. A wait for the rate of
         ``MAX_SUSPECT_WAIT`` or more is ignored, because it would count as a crash if the consumer stopped while
         holding the suspect."""
-        at_once, key = self.throttle.at_once, self._key(suspect)
-        if 0.0 < self._next.get(key, 0.0) - time.monotonic() < MAX_SUSPECT_WAIT:
+        if 0.0 < self._next_start(suspect) - time.monotonic() < MAX_SUSPECT_WAIT:
             return False
-        return not at_once or sum(self._key(other) == key for other in running) < at_once
+        return self._is_below_limits(suspect, self._count_by_line(running))
 
     def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
         """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
         ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""
         now = time.monotonic()
-        moments = [self._next.get(key, 0.0) for key in {self._key(event) for event in waiting}]
+        moments = map(self._next_start, waiting if self._next else ())
         return min((max(0.0, moment - now) for moment in moments if moment > self._checked), default=None)
 
     def to_postpone(
@@ -143,7 +147,7 @@ class RateLimits:
         chosen = []
         for event in waiting:
             key = self._key(event)
-            wait = max(0.0, self._next.get(key, 0.0) - now) + before[key] * interval
+            wait = max(0.0, self._next_start(event) - now) + before[key] * interval
             if wait > held:
                 chosen.append((event, min(MAX_DELAY, wait)))
             elif crowded and before[key] >= share:
@@ -180,6 +184,30 @@ class RateLimits:
     def by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
         """Counts the waiting and the postponed events of each key."""
         return self._put_off_of + Counter(map(self._key, waiting))
+
+    def _lines(self, event: InFlightEvent) -> LimitedLines:
+        """Returns the lines whose limits apply to the event."""
+        return event.delivery.limits or ((self._level + self._key(event), self._declared),)
+
+    def _paces(self, event: InFlightEvent) -> list[Pace]:
+        return [(line, limits.interval) for line, limits in self._lines(event) if limits.interval]
+
+    def _next_start(self, event: InFlightEvent) -> float:
+        """Returns the time from which all of the event's rates let it start."""
+        moment = 0.0
+        for line, limits in self._lines(event):
+            if limits.interval:
+                moment = max(moment, self._next.get((line, limits.interval), 0.0))
+        return moment
+
+    def _count_by_line(self, events: Iterable[InFlightEvent]) -> Counter[str]:
+        return Counter([line for event in events for line, _ in self._lines(event)])
+
+    def _is_below_limits(self, event: InFlightEvent, busy: Counter[str]) -> bool:
+        for line, limits in self._lines(event):  # noqa: SIM110 - A generator is slower, and this runs for each start.
+            if 0 < limits.at_once <= busy[line]:
+                return False
+        return True
 
     def _key(self, event: InFlightEvent) -> str:
         """Returns the event's limit key. Events from foreign programs have none, and are counted together."""

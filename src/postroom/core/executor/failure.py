@@ -80,7 +80,8 @@ def failure(
             places=[place],
         )
         failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
-        failed.hold = asks_for_hold(error) and after > 0
+        if isinstance(error, Retry) and error.hold and after > 0:
+            failed.hold = "queue" if error.hold == "queue" else True
         return failed
     except BaseException as broken:  # noqa: BLE001 - Reading the exception may raise anything.
         info = ErrorInfo(type(error).__name__, f"(it cannot be shown: reading it raised {type(broken).__name__})")

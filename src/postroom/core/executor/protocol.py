@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from msgspec import Struct, structs
@@ -336,7 +336,7 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     places: list[int]
     needs_main_thread: bool = False
     memory: int = 0
-    hold: bool = False
+    hold: bool | Literal["queue"] = False
 
 
 class Stop(Struct, tag=9, array_like=True):

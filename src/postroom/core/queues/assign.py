@@ -150,7 +150,7 @@ class Assignment(Struct, frozen=True):
         for assignment in (self, *self.jobs.values()):
             fields |= key_sources(assignment.route, {} if assignment.calls is None else assignment.calls.defaults)
         is_ordered, is_fair = queue.order is not None, queue.fair_by is not None
-        rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields)
+        rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields, total=queue.total)
         return None if rules == KeyRules() else rules
 
     @property

@@ -22,8 +22,8 @@ from typing import (
     overload,
 )
 
-from postroom.base.policy.key_rules import Keep, Throttle, Uniqueness
-from postroom.base.schedules.schedule_times import UNIT_SECONDS
+from postroom.base.policy.controls import RATE_EXAMPLES, interval_of
+from postroom.base.policy.key_rules import UNLIMITED, Keep, Limits, Throttle, Uniqueness
 from postroom.base.system.durations import in_seconds
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
@@ -45,7 +45,6 @@ UNIQUENESS_OPTIONS: Final = ("unique_by", "keep", "debounce", "debounce_max")
 
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
-_RATE: Final = re.compile(r"(\d+)/(s|m|h|d)")
 
 
 class QueueOptions(TypedDict, Generic[P], total=False):
@@ -61,6 +60,8 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     limit: int | None
     rate: str | None
     limit_by: KeyOption[P] | None
+    total_limit: int | None
+    total_rate: str | None
     unique_by: KeyOption[P] | None
     keep: Keep
     debounce: float | timedelta | None
@@ -260,8 +261,10 @@ class Queue(Route[P]):
         limit: How many events may run at the same time, on all machines together.
         rate: How many events may start on all machines together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
-            be combined with ``limit_by``.
+        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by`` or ``unique_by``.
+        total_rate: Like ``rate``, but it always counts the whole queue.
+        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. Beside
+            ``limit_by``, it must be the same key.
         unique_by: A key. Of the waiting events with the same key, only one runs. Without ``limit_by``, the key also
             applies to ``rate`` and ``limit``, and the declaration warns of that.
         keep: Which event of a ``unique_by`` key runs: the ``"latest"`` of those that wait, or the ``"first"``. Then a
@@ -297,6 +300,8 @@ class Queue(Route[P]):
         limit: int | None = None,
         rate: str | None = None,
         limit_by: KeyOption[Any] | None = None,
+        total_limit: int | None = None,
+        total_rate: str | None = None,
         unique_by: KeyOption[Any] | None = None,
         keep: Keep = "latest",
         debounce: float | timedelta | None = None,
@@ -312,6 +317,7 @@ class Queue(Route[P]):
         self.max_bytes = max_bytes
         self.order: PayloadKey | None = None
         self.throttle: Throttle | None = None
+        self.total: Limits | None = None
         self.counted_by: PayloadKey | None = None
         """The key to which the limits apply."""
         self.fair_by: PayloadKey | None = None
@@ -329,8 +335,10 @@ class Queue(Route[P]):
             self._keep_history(search_by, keep_details)
             self.order = None if order_by is None else PayloadKey(name, "order_by", order_by, payload)
             self._set_uniqueness(unique_by, keep, debounce, debounce_max)
-            self._set_limits(limit, rate, limit_by, unique_by)
-            self._set_turns(fair_by, has_limit_by=self.counted_by is not self.unique_by)
+            limits = _limits_of(name, limit, rate)
+            self._set_keys(limit_by, fair_by, unique_by, limits)
+            self._set_declared_limits(limits, _limits_of(name, total_limit, total_rate, prefix="total_"))
+            self._check_priorities()
             declared = current().registry.queues
             known = declared.get(name)
             if known is not None and known.place.conflicts_with(self.place):
@@ -388,22 +396,48 @@ class Queue(Route[P]):
             raise DeclarationError(f"queue {self.name!r}: keep_details is {keep_details!r}; give True or False")
         self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
 
-    def _set_limits(
-        self, limit: int | None, rate: str | None, limit_by: KeyOption[Any] | None, unique_by: KeyOption[Any] | None
+    def _set_keys(
+        self,
+        limit_by: KeyOption[Any] | None,
+        fair_by: KeyOption[Any] | None,
+        unique_by: KeyOption[Any] | None,
+        limits: Limits,
     ) -> None:
-        """Validates and sets the limits, after ``unique_by``. Raises DeclarationError."""
-        if limit_by is not None and limit is None and rate is None:
-            raise DeclarationError(
-                f"queue {self.name!r}: limit_by says whose jobs to count; give limit= or rate= too"
-            )
+        """Sets the key that ``limit`` and ``rate`` count, and the one that takes turns. Raises DeclarationError."""
+        self.counted_by = self.unique_by
         # Such a ``limit_by`` only confirms the default, which every broker can enforce.
-        repeats_unique_key = limit_by == unique_by and limit in (None, 1)
+        repeats_unique_key = limit_by == unique_by and limits.at_once <= 1
         if limit_by is None or repeats_unique_key:
-            self.counted_by = self.unique_by
+            if fair_by is not None:
+                self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.payload)
+            return
+        if fair_by not in (None, limit_by):
+            raise DeclarationError(f"queue {self.name!r}: the keys of limit_by take turns already; leave out fair_by")
+        tenant = PayloadKey(self.name, "limit_by", limit_by, self.payload)
+        if limits == UNLIMITED:
+            self.fair_by = tenant
         else:
-            self.counted_by = PayloadKey(self.name, "limit_by", limit_by, self.payload)
-        by_key = self.counted_by is not None
-        self.throttle = _throttle_of(self.name, limit, rate, by_key, by_key and self.counted_by is self.unique_by)
+            self.counted_by = tenant
+
+    def _set_declared_limits(self, limits: Limits, total: Limits) -> None:
+        """Gives the limits to their levels. Raises DeclarationError."""
+        if self.counted_by is not None:
+            is_unique = self.counted_by is self.unique_by
+            at_once = max(limits.at_once, 1) if is_unique else limits.at_once
+            self.throttle = Throttle(at_once, limits.interval, by_key=True, unique=is_unique)
+            self.total = None if total == UNLIMITED else total
+            return
+        for option, own, of_total in (
+            ("limit", limits.at_once, total.at_once),
+            ("rate", limits.interval, total.interval),
+        ):
+            if own and of_total:
+                raise DeclarationError(
+                    f"queue {self.name!r}: {option} and total_{option} both count the whole queue; leave out one of "
+                    f"them, or give limit_by, so that {option} counts each key"
+                )
+        if limits != UNLIMITED or total != UNLIMITED:
+            self.throttle = Throttle(limits.at_once or total.at_once, limits.interval or total.interval)
 
     def _warn_of_limits_per_unique_key(self, limit: int | None, rate: str | None) -> None:
         given = [f"{option}={value!r}" for option, value in (("limit", limit), ("rate", rate)) if value is not None]
@@ -413,23 +447,17 @@ class Queue(Route[P]):
 
         logging.getLogger("postroom").warning(
             "%s has unique_by, so %s counts each unique key separately, and not the whole queue. If you want that, "
-            "give limit_by the same key. Otherwise put the job on a shared Queue that has the limit or the rate",
+            "give limit_by the same key. Otherwise write total_limit or total_rate",
             self.name,
             " with ".join(given),
         )
 
-    def _set_turns(self, fair_by: KeyOption[Any] | None, has_limit_by: bool) -> None:
-        """Validates and sets ``fair_by`` and ``priorities``. Raises DeclarationError."""
+    def _check_priorities(self) -> None:
         expect(self.name, "priorities", self.priorities, bool, "True or False")
         if self.priorities and self.order is not None:
             raise DeclarationError(
                 f"queue {self.name!r} has order_by, whose jobs cannot overtake: leave out priorities"
             )
-        if fair_by is None:
-            return
-        if has_limit_by:
-            raise DeclarationError(f"queue {self.name!r}: the keys of limit_by take turns already; leave out fair_by")
-        self.fair_by = PayloadKey(self.name, "fair_by", fair_by, self.payload)
 
     def __repr__(self) -> str:
         return f"Queue({self.name!r}, {getattr(self.payload, '__name__', self.payload)})"
@@ -499,18 +527,10 @@ def _seconds(queue: str, option: str, value: float | timedelta | None) -> float:
     return float(seconds)
 
 
-def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, unique: bool) -> Throttle | None:
-    """Returns the ``Throttle`` for a queue's ``limit`` and ``rate``, or None without them. ``by_key`` applies them to
-    each key, and with ``unique`` the limit is 1 by default. Raises DeclarationError."""
-    if limit is None and unique:
-        limit = 1
-    if limit is None and rate is None:
-        return None
-    expect(queue, "limit", limit, int | None, "a whole number", least=1)
-    interval = 0.0
-    if rate is not None:
-        parts = _RATE.fullmatch(rate) if isinstance(rate, str) else None
-        if parts is None or int(parts[1]) == 0:
-            raise DeclarationError(f'queue {queue!r}: rate is {rate!r}; write "10/s", "100/m", "1000/h" or "5/d"')
-        interval = UNIT_SECONDS[parts[2]] / int(parts[1])
-    return Throttle(limit or 0, interval, by_key, unique)
+def _limits_of(queue: str, limit: int | None, rate: str | None, *, prefix: str = "") -> Limits:
+    """Validates the options ``limit`` and ``rate``, whose names begin with ``prefix``. Raises DeclarationError."""
+    expect(queue, f"{prefix}limit", limit, int | None, "a whole number", least=1)
+    interval = 0.0 if rate is None else interval_of(rate)
+    if interval is None:
+        raise DeclarationError(f"queue {queue!r}: {prefix}rate is {rate!r}; write {RATE_EXAMPLES}")
+    return Limits(limit or 0, interval)

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.policy import prefetch
+from postroom.base.policy.key_rules import Throttle
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited, busiest
 from postroom.base.policy.verdict import Reschedule
 from postroom.base.wire import headers as h
@@ -44,6 +45,7 @@ class KeyedGate(Gate):
         super().__init__(queue, on_turn)
         self._order = KeyOrder(on_turn, on_retrying) if queue.declaration.ordered else None
         self._limits: RateLimits | None = None
+        self._has_run_time_rate = False
         self.change(queue.declaration)
 
     def can_change(self, declaration: QueueDeclaration) -> bool:
@@ -51,6 +53,8 @@ class KeyedGate(Gate):
 
     def change(self, declaration: QueueDeclaration) -> None:
         throttle = declaration.throttle
+        if throttle is None and self._has_run_time_rate:
+            throttle = Throttle()
         if throttle is None:
             self._limits = None
         elif self._limits is None:
@@ -59,7 +63,7 @@ class KeyedGate(Gate):
             self._limits.change(throttle)
         self.delays_starts = self._order is not None or throttle is not None
         self.sends_ahead = throttle is None  # Events that are sent ahead would count as running.
-        self.has_rate = throttle is not None and throttle.interval > 0
+        self.has_rate = self._has_run_time_rate or (declaration.keys is not None and declaration.keys.has_rate)
 
     def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
         """Returns None if the queue is unordered, or the event has no key."""
@@ -221,6 +225,14 @@ class BrokerLines(KeyedGate):
 
     stores_retries = True
     returns_in_place = True
+
+    def arrived(self, event: InFlightEvent) -> None:
+        """Begins to pace the starts when a rate is first set at run time."""
+        lines = event.delivery.limits
+        if lines is not None and not self.has_rate and any(limits.interval for _, limits in lines):
+            self._has_run_time_rate = True
+            self.change(self._queue.declaration)
+        super().arrived(event)
 
     def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:
         return None if self._limits is None else self._limits.saved_up(started, self._queue.waiting)

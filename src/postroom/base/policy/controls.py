@@ -1,0 +1,143 @@
+"""Controls: the limits and pauses that are set at run time, and replace those of a queue's declaration."""
+
+import re
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.system.durations import UNIT_SECONDS
+from postroom.base.wire.message import Message
+from postroom.errors import PostroomError
+
+from .key_rules import ORDER, QUEUE, KeyRules
+
+MAX_LIMIT: Final = 1_000_000
+RATE_EXAMPLES: Final = '"10/s", "100/m", "1000/h" or "5/d"'
+
+_RATE: Final = re.compile(r"(\d{1,30})/(s|m|h|d)")
+
+
+class Setting(StrEnum):
+    LIMIT = "limit"
+    RATE = "rate"
+    PAUSED = "paused"
+    TOTAL_LIMIT = "total_limit"
+    TOTAL_RATE = "total_rate"
+
+
+TOTALS: Final = {Setting.LIMIT: Setting.TOTAL_LIMIT, Setting.RATE: Setting.TOTAL_RATE}
+
+
+class Control(Struct, frozen=True, array_like=True):
+    """The value of one setting of a key, or of the whole queue. A total has an empty ``key`` and no ``fields``."""
+
+    queue: str
+    key: str
+    setting: Setting
+    value: float | None
+    """A number of events, the seconds between two starts, or 1 for a pause. None restores the declared value; for
+    ``PAUSED`` it also ends a hold."""
+    fields: str
+    """The ``KeyRules.key_fields`` when it was set. The control has no effect while the queue has others."""
+    changed_at: float
+    """When the change was requested. One that the outbox has delayed or repeated does not replace a later one."""
+    version: int = 0
+    """Set by the broker. It is unique, and follows the order of commits."""
+
+    @property
+    def is_total(self) -> bool:
+        return self.setting in TOTALS.values()
+
+    def line_in(self, rules: KeyRules) -> str | None:
+        """Returns the line that it controls under these rules, or None if it has no effect."""
+        if self.is_total:
+            return QUEUE
+        if rules.key_level is None or self.fields != rules.key_fields:
+            return None
+        if rules.key_level == ORDER and self.setting is not Setting.PAUSED:
+            return None
+        return rules.key_level + self.key
+
+
+def decode_controls(messages: Iterable[Message]) -> list[Control]:
+    """Returns the controls in messages that were published to ``reserved_names.CONTROLS``."""
+    return [control for message in messages for control in msgspec.json.decode(message.body, type=list[Control])]
+
+
+def interval_of(rate: object) -> float | None:
+    """Returns the seconds between two starts at a rate such as ``"100/m"``, or None if it is not a valid rate."""
+    parts = _RATE.fullmatch(rate) if isinstance(rate, str) else None
+    if parts is None or int(parts[1]) == 0:
+        return None
+    return UNIT_SECONDS[parts[2]] / int(parts[1])
+
+
+def new_controls(
+    queue: str, rules: KeyRules | None, key: str | None, values: Mapping[Setting, object], now: float
+) -> list[Control]:
+    """Returns the controls that give a key, or the queue, these values as users write them. Raises PostroomError."""
+    if rules is None:
+        raise PostroomError(
+            f"queue {queue!r} has no limit or key that could be changed at run time; declare one first, such as "
+            "total_limit=100 or limit_by, and deploy it"
+        )
+    if not values:
+        raise PostroomError(f"queue {queue!r}: there is nothing to change; give a limit, a rate or a pause")
+    controls: dict[Setting, Control] = {}
+    for given, value in values.items():
+        number = _number_of(queue, given, value)
+        if key is not None:
+            _check_setting_of_key(queue, rules, given)
+            controls[given] = Control(queue, key, given, number, rules.key_fields, now)
+            continue
+        setting = _setting_of_queue(queue, rules, given)
+        if setting in controls:
+            raise PostroomError(f"queue {queue!r}: without a key, {setting} is given twice; give only {setting}")
+        controls[setting] = Control(queue, "", setting, number, "", now)
+    return list(controls.values())
+
+
+def _check_setting_of_key(queue: str, rules: KeyRules, setting: Setting) -> None:
+    if setting in TOTALS.values():
+        raise PostroomError(f"queue {queue!r}: {setting} counts the whole queue; change it without a key")
+    if rules.key_level is None:
+        raise PostroomError(f"queue {queue!r} has no keys; leave out the key, or declare the queue with limit_by")
+    if rules.key_level == ORDER and setting is not Setting.PAUSED:
+        raise PostroomError(
+            f"queue {queue!r}: a key of order_by can be paused, but cannot have a {setting}; declare limit_by too"
+        )
+
+
+def _setting_of_queue(queue: str, rules: KeyRules, given: Setting) -> Setting:
+    """Returns the total that a setting without a key stands for."""
+    if given is Setting.PAUSED:
+        raise PostroomError(
+            f"queue {queue!r}: paused needs a key; for the whole queue, run `postroom pause {queue}` or "
+            f"`postroom resume {queue}`"
+        )
+    if given in TOTALS and rules.throttle is not None and rules.throttle.by_key:
+        raise PostroomError(
+            f"queue {queue!r}: its {given} counts each key; give a key, or change {TOTALS[given]} for the whole queue"
+        )
+    return TOTALS.get(given, given)
+
+
+def _number_of(queue: str, setting: Setting, value: object) -> float | None:
+    if value is None:
+        return None
+    if setting is Setting.PAUSED:
+        if isinstance(value, bool):
+            return 1.0 if value else None
+        advice = "give True or False"
+    elif setting in (Setting.RATE, Setting.TOTAL_RATE):
+        if (interval := interval_of(value)) is not None:
+            return interval
+        advice = f"write {RATE_EXAMPLES}"
+    else:
+        if isinstance(value, int) and not isinstance(value, bool) and 1 <= value <= MAX_LIMIT:
+            return float(value)
+        advice = f"give a whole number from 1 to {MAX_LIMIT:,}, or pause it to start no jobs"
+    raise PostroomError(f"queue {queue!r}: {setting} is {value!r}; {advice}")

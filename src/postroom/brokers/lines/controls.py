@@ -1,0 +1,86 @@
+"""The limits that are in force for each line: the declared ones, unless a control replaces them."""
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, Protocol
+
+from msgspec import structs
+
+from postroom.base.policy.controls import Control, Setting
+from postroom.base.policy.key_rules import QUEUE, KeyRules, Limits
+
+from .rows import MAX_CACHED
+
+MAX_CHANGES: Final = 2000
+"""The number of changed controls that one round applies."""
+
+
+class ControlSource(Protocol):
+    """The storage of one queue's controls."""
+
+    def controls(self, keys: Collection[str]) -> Sequence[Control]:
+        """Returns the controls of these keys."""
+
+    def changed_controls(self, after: int, most: int) -> Sequence[Control]:
+        """Returns the controls with the lowest versions above ``after``, in order."""
+
+
+class LineLimits:
+    """Reads controls when their lines are needed, and caches them. It is valid while ``version`` is the highest
+    version among the queue's controls. A queue without controls has the version 0, and costs no query."""
+
+    def __init__(self, source: ControlSource, rules: KeyRules, version: int) -> None:
+        self.rules = rules
+        self.version = version
+        self._source = source
+        self._declared = rules.limits
+        self._cached: dict[str, Limits] = {}
+
+    def of(self, name: str) -> Limits:
+        """Returns the limits of a line."""
+        if self.version and name not in self._cached:
+            self.load([name])
+        return self._cached.get(name) or self._declared[name[:1]]
+
+    def load(self, names: Iterable[str]) -> None:
+        """Reads the controls of these lines with one query."""
+        missing = self.missing(names)
+        if not missing:
+            return
+        missing |= self.missing([QUEUE])
+        controls = self._source.controls({name[1:] for name in missing})
+        for name in missing:
+            self._cached[name] = self._declared[name[:1]]
+        for control in controls:
+            line = control.line_in(self.rules)
+            if line is not None and line in missing:
+                self._cached[line] = self._with_control(self._cached[line], control)
+
+    def missing(self, names: Iterable[str]) -> set[str]:
+        """Returns the lines whose limits need a query."""
+        if not self.version:
+            return set()
+        levels = (QUEUE, self.rules.key_level)
+        return {name for name in names if name not in self._cached and name[:1] in levels}
+
+    def changes_since(self, version: int) -> tuple[list[Control], int]:
+        """Returns the next controls that have changed since a version, and the version that they lead to."""
+        page = self._source.changed_controls(version, MAX_CHANGES)
+        changes = [control for control in page if control.version <= self.version]
+        if len(changes) == MAX_CHANGES:
+            return changes, changes[-1].version
+        return changes, self.version
+
+    def trim(self) -> None:
+        if len(self._cached) > MAX_CACHED:
+            self._cached.clear()
+
+    def _with_control(self, limits: Limits, control: Control) -> Limits:
+        if control.value is None:
+            return limits
+        if control.setting is Setting.PAUSED:
+            return structs.replace(limits, is_paused=True)
+        if self.rules.ignores_limits:
+            return limits
+        if control.setting in (Setting.LIMIT, Setting.TOTAL_LIMIT):
+            return structs.replace(limits, at_once=int(control.value))
+        return structs.replace(limits, interval=control.value)

@@ -1,0 +1,35 @@
+"""The limits and pauses that are set at run time, in PostgreSQL."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from postroom.base.policy.controls import Control
+from postroom.brokers.tables.controls import TableControls, columns_of
+
+from .control_statements import CONTROL_STATEMENTS, request
+from .line_statements import ONE_ROW
+
+_TIMED_LINES: Final = """
+SELECT key, state FROM postroom.lines WHERE queue = $1 AND timer IS NOT NULL ORDER BY timer DESC LIMIT $2
+"""
+
+
+class PostgreSQLControls(TableControls):
+    statements = CONTROL_STATEMENTS
+
+    def change(self, controls: Sequence[Control]) -> None:
+        self._rows(request("$1"), encoded_controls(controls))
+
+    def line_row(self, queue: str, name: str) -> bytes | None:
+        rows = self._rows(ONE_ROW, queue, name.encode())
+        return rows[0][0] if rows else None
+
+    def timed_lines(self, queue: str, most: int) -> dict[str, bytes]:
+        return {name.decode(): state for name, state in self._rows(_TIMED_LINES, queue, most)}
+
+
+def encoded_controls(controls: Sequence[Control]) -> str:
+    """Returns the parameter of ``request``."""
+    return msgspec.json.encode([columns_of(control) for control in controls]).decode()
