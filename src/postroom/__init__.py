@@ -15,6 +15,7 @@ from postroom.base.wire.encryption import read_keys_from as _read_keys_from
 from postroom.base.wire.event import Event, Progress
 from postroom.base.wire.secret import Secret
 from postroom.core.publish.cancel import acancel_event, cancel_event
+from postroom.core.publish.limits import LimitPublisher as _LimitPublisher
 from postroom.core.publish.publish import (
     aqueue_json_publish,
     aqueue_json_publish_many,
@@ -26,6 +27,7 @@ from postroom.core.queues.assign import assign_queue
 from postroom.core.queues.discovery import load_configured
 from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.queue import Route as _Route
 from postroom.core.runtime.attempt import current_event, current_events
 from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.extensions import Builtin, Extensions
@@ -147,6 +149,7 @@ _DJANGO = Builtin(
 _APPS = Builtin("apps", "postroom.processors.erasing:AppTables", module="postroom.processors")
 start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO, _APPS), (), [_load_celery])))
 _read_keys_from(lambda: current().configuration.encryption_keys())
+_Route.limit_sender = _LimitPublisher()
 
 _LATE = {
     "extensions.event_status": ("EventStatus", "JobStatus", "aevent_status", "event_status"),

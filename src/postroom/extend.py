@@ -13,7 +13,7 @@ To reach the process's state
     broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a
     synchronous handler await something.
 To declare a queue
-    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and ``register`` stores it. A job's function has
+    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, ``LimitOptions``, and ``register`` stores it. A job's function has
     the attribute ``DEFINITION``. A function that declares on the application's behalf is marked with ``declares``,
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
     ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
@@ -73,6 +73,7 @@ __all__ = [
     "Handler",
     "Inbox",
     "Interest",
+    "LimitOptions",
     "MissingQueue",
     "OutboxDatabase",
     "PlannedSchedule",
@@ -190,7 +191,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.discovery import job_modules
     from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
     from postroom.core.queues.project import is_own_package
-    from postroom.core.queues.queue import Queue, QueueLike, QueueOptions, Route
+    from postroom.core.queues.queue import LimitOptions, Queue, QueueLike, QueueOptions, Route
     from postroom.core.queues.registry import DEFINITION, assignments, find_assignment, find_queue, find_route
     from postroom.core.queues.roles import has_flows, owning_queue, role_of
     from postroom.core.relay.background_relay import relay_of_process
@@ -258,7 +259,7 @@ else:
             ".core.queues.discovery": ("job_modules",),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
-            ".core.queues.queue": ("Queue", "QueueLike", "QueueOptions", "Route"),
+            ".core.queues.queue": ("LimitOptions", "Queue", "QueueLike", "QueueOptions", "Route"),
             ".core.queues.registry": ("DEFINITION", "assignments", "find_assignment", "find_queue", "find_route"),
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
             ".core.relay.background_relay": ("relay_of_process",),

@@ -63,6 +63,11 @@ def connect(
     raise SettingsError(f"the broker URL starts with {scheme!r}{did_you_mean(scheme, known)}")
 
 
+def keeps_lines(url: str) -> bool:
+    """Returns ``Broker.keeps_lines`` for a URL, without importing the broker."""
+    return not url.lower().startswith("amqp")
+
+
 def may_join_transactions(url: str) -> bool:
     """Returns whether the broker for ``url`` has ``Broker.transactions``, without importing it."""
     return url.startswith("postgres") and not IS_WINDOWS

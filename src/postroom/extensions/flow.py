@@ -16,6 +16,7 @@ from postroom.base.wire.values import may_contain_sets, with_sorted_sets
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extend import (
     AssignQueue,
+    LimitOptions,
     Queue,
     QueueOptions,
     accepts_ticks,
@@ -66,6 +67,8 @@ class FlowFunction(Observed[R_co], Protocol[RunType_contra, P, R_co]):
     def enqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
     async def aenqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
     def with_options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[P]: ...
+    def set_limits(self, **options: Unpack[LimitOptions]) -> None: ...
+    async def aset_limits(self, **options: Unpack[LimitOptions]) -> None: ...
 
 
 class DeclareFlow(AssignQueue, frozen=True):
@@ -101,7 +104,10 @@ class DeclareFlow(AssignQueue, frozen=True):
             them (up to 1,000), or ``"none"``.
         limit: How many flows may execute at the same time, on all workers together. A flow that waits does not count.
         rate: How many flows may start or resume on all workers together, as in ``"100/m"`` (s, m, h, d).
-        limit_by: A key, such as the name of a parameter, to which ``limit`` and ``rate`` apply separately.
+        limit_by: A key, such as the name of a parameter, to which ``limit`` and ``rate`` apply separately. The keys
+            take turns as with ``fair_by``. Parallel steps do not count towards the limits.
+        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by``.
+        total_rate: Like ``rate``, but it always counts the whole queue.
         fair_by: A key, such as the customer. The keys take turns, with their flows and with their parallel steps.
         priorities: The flows may have any ``priority``. A key or a limit allows that anyway.
         concurrency: How many flows execute at once in each process, up to 1,000. Without it and ``processes``,
@@ -154,6 +160,8 @@ class DeclareFlow(AssignQueue, frozen=True):
     priorities: bool | UnsetType = UNSET
     order_by: UnsetType = UNSET
     unique_by: UnsetType = UNSET
+    total_limit: int | UnsetType | None = UNSET
+    total_rate: str | UnsetType | None = UNSET
 
     def __call__(self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
         target = function_to_declare(target)
@@ -328,6 +336,7 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     if queue.fair_by is not None:
         limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
     of_steps: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
+    of_steps.inherits_tenants = queue.counted_by is not None
     of_steps.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
     handler: Any = run_async_step if is_async else run_step

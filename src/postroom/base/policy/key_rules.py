@@ -138,7 +138,7 @@ class KeyRules(Struct, frozen=True, dict=True):
         modes = self.unique.values()
         has_own_unique_key = self.key_headers.get(UNIQUE) == h.UNIQUE_KEY
         for is_used, option, alternative in (
-            (self.fair, "fair_by", "use limit_by with a limit"),
+            (self.fair, "fair_by, or limit_by without a limit or rate,", "use limit_by with a limit"),
             (
                 self.total is not None,
                 "total_limit or total_rate beside limit_by or unique_by",

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from postroom.base.system.threads import refuse_on_a_loop, serving, start
 from postroom.base.wire.headers import NOT_BEFORE
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
@@ -403,7 +404,7 @@ def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], No
     """Calls ``publish`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has
     added a header that no broker would carry."""
     extensions = current().extensions.select(Extension.around_publish)
-    if not extensions:
+    if not extensions or queue == CONTROLS:
         publish()
         return
     messages = list(messages)

@@ -25,7 +25,7 @@ from postroom.errors import DeclarationError
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .handler_classes import BatchWorker, Worker
-from .key_sources import key_sources
+from .key_sources import key_rules_of
 from .queue import Queue, Route
 
 W = TypeVar("W", bound=Callable[..., Any])
@@ -143,15 +143,9 @@ class Assignment(Struct, frozen=True):
     @property
     def key_rules(self) -> KeyRules | None:
         """The queue's options for keys, limits and priorities, with those of its jobs. None if it has none."""
-        queue = self.queue
-        routes = [job.route for job in self.jobs.values()] or [self.route]
-        unique = {route.job: route.uniqueness for route in routes if route.uniqueness is not None}
-        fields: dict[str, str] = {}
-        for assignment in (self, *self.jobs.values()):
-            fields |= key_sources(assignment.route, {} if assignment.calls is None else assignment.calls.defaults)
-        is_ordered, is_fair = queue.order is not None, queue.fair_by is not None
-        rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields, total=queue.total)
-        return None if rules == KeyRules() else rules
+        assignments = (self, *self.jobs.values())
+        defaults = {each.route: {} if each.calls is None else each.calls.defaults for each in assignments}
+        return key_rules_of(self.queue, defaults)
 
     @property
     def where(self) -> str:

@@ -3,15 +3,18 @@
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
+from itertools import cycle
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
 
 from postroom.base.system.annotations import field_hints
-from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
+from postroom.base.wire.codec import BadBody, Codec, is_pydantic, name_of, parse, to_json
+from postroom.base.wire.key_text import NoKey
 from postroom.base.wire.secret import is_secret_type, mentions_secret, secrets_in
 from postroom.base.wire.stored_keys import ENCRYPTED, PARSED_TYPES, WHOLE_PAYLOAD, KeyField, KeyType
+from postroom.errors import WrongPayload
 
 MAX_DEPTH: Final = 5
 """How many levels of tuples are inspected. An alias may contain itself."""
@@ -58,6 +61,38 @@ def key_field(payload: Any, name: str, defaults: Mapping[str, Any]) -> KeyField:
         with suppress(BadBody, TypeError, ValueError):  # The markers for "no default" are no JSON.
             default_json = to_json(default).decode()
     return KeyField(tuple(dict.fromkeys((alias, name))), _key_type(annotation), default_json)
+
+
+def field_value(annotation: Any, value: Any, *, is_typed: bool) -> Any:
+    """Returns a field's value as a handler would get it. With ``is_typed``, it is an operator's text. Raises
+    NoKey."""
+    codec: Codec[Any] = Codec(annotation)
+    for candidate in _readings(annotation, value) if is_typed and isinstance(value, str) else [value]:
+        with suppress(WrongPayload, BadBody):
+            return codec.decode(codec.encode("", candidate))
+    raise NoKey(f"does not fit its field; give a value of type {name_of(annotation)}")
+
+
+def typed_items(text: str) -> list[Any] | None:
+    """Returns the items of a tuple that an operator has written as JSON, or None if the text is no list."""
+    with suppress(BadBody):
+        if isinstance(items := parse(text.encode()), list):
+            return items
+    return None
+
+
+def _readings(annotation: Any, text: str) -> list[Any]:
+    """Returns the values that an operator's text may stand for, the likeliest first."""
+    readings: list[Any] = [text]
+    for member in _members(annotation):
+        if isinstance(member, type) and issubclass(member, Enum):
+            readings += [choice for choice in member if str(choice) == text]
+        elif (types := _items(member)) and (items := typed_items(text)):
+            pairs = zip(cycle(types), items)
+            readings.append(tuple(field_value(item_type, item, is_typed=True) for item_type, item in pairs))
+    with suppress(BadBody):
+        readings.append(parse(text.encode()))
+    return readings
 
 
 def _declaration_of(payload: Any, name: str) -> tuple[str, Any]:

@@ -5,10 +5,25 @@ from typing import Any
 
 from msgspec import structs
 
+from postroom.base.policy.key_rules import KeyRules
 from postroom.base.wire import headers as h
 from postroom.base.wire.stored_keys import KeySource, entry_name
+from postroom.brokers.connect import keeps_lines
+from postroom.core.runtime.runtime import settings
 
-from .queue import Route
+from .queue import Queue, Route
+
+
+def key_rules_of(queue: Queue[Any], routes: Mapping[Route[Any], Mapping[str, Any]]) -> KeyRules | None:
+    """Returns a queue's rules, or None if it has none. ``routes`` has the defaults of each route's parameters."""
+    unique = {route.job: route.uniqueness for route in routes if route.uniqueness is not None}
+    fields: dict[str, str] = {}
+    for route, defaults in routes.items():
+        fields |= key_sources(route, defaults)
+    is_ordered = queue.order is not None
+    is_fair = queue.fair_by is not None or (queue.inherits_tenants and keeps_lines(settings().broker))
+    rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields, total=queue.total)
+    return None if rules == KeyRules() else rules
 
 
 def key_sources(route: Route[Any], defaults: Mapping[str, Any]) -> dict[str, str]:

@@ -5,13 +5,13 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from postroom.base.system.annotations import field_names
 from postroom.base.wire import encryption
-from postroom.base.wire.codec import name_of
+from postroom.base.wire.codec import BadBody, Codec, name_of
 from postroom.base.wire.key_text import KEY_TYPES, NoKey, key_of, secret_prefix, text_of
 from postroom.base.wire.secret import MASK, mentions_secret, watch_reads
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD, KeySource
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
-from .key_fields import annotation_of, can_be_key, key_field
+from .key_fields import annotation_of, can_be_key, field_value, key_field, typed_items
 
 P = TypeVar("P")
 
@@ -81,6 +81,36 @@ class PayloadKey:
             raise WrongPayload(
                 f"the payload for queue {self._queue!r} has no key for {self._option}: {self.name} {error}"
             ) from None
+
+    @encryption.clears_frames
+    def key_for_value(self, value: Any, codec: Codec[Any], *, is_typed: bool) -> str:
+        """Returns the key of the payloads in which the fields, or the function, have this value. With ``is_typed``,
+        the value is an operator's text. Raises NoKey."""
+        if self._function is not None:
+            return self._key_for_result(value, codec)
+        annotations = [annotation_of(codec.type, name) for name in self._fields]
+        if len(annotations) == 1:
+            return key_of(field_value(annotations[0], value, is_typed=is_typed))
+        items = typed_items(value) if is_typed else value
+        if not isinstance(items, tuple | list) or len(items) != len(annotations):
+            form = "a JSON list" if is_typed else "a tuple"
+            raise NoKey(f"has the fields {', '.join(self._fields)}; give {form} with a value for each")
+        pairs = zip(annotations, items, strict=True)
+        return key_of([field_value(annotation, item, is_typed=is_typed) for annotation, item in pairs])
+
+    def _key_for_result(self, value: Any, codec: Codec[Any]) -> str:
+        if isinstance(value, dict):
+            try:
+                payload = codec.decode(codec.encode(self._queue, value))
+            except (WrongPayload, BadBody):
+                raise NoKey("is a dict, but not one with the arguments of a call") from None
+            return self.key(payload, has_secrets=codec.has_secrets)
+        if codec.has_secrets:  # Only a call of the function shows whether its result depends on a secret.
+            raise NoKey(
+                "comes from a function that may read a secret; give set_limits a dict of a call's arguments as the "
+                f"key, or name a field in {self._option}"
+            )
+        return key_of(value)
 
     def _value_in(self, payload: Any) -> Any:
         if len(self._fields) == 1:

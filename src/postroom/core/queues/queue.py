@@ -6,11 +6,12 @@ a crash or failover of PostgreSQL. Batch handlers cannot have limits, ``fair_by`
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
+    ClassVar,
     Final,
     Generic,
     NoReturn,
@@ -24,6 +25,7 @@ from typing import (
 
 from postroom.base.policy.controls import RATE_EXAMPLES, interval_of
 from postroom.base.policy.key_rules import UNLIMITED, Keep, Limits, Throttle, Uniqueness
+from postroom.base.system.annotations import coroutine_function
 from postroom.base.system.durations import in_seconds
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
@@ -72,9 +74,30 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     keep_details: bool
 
 
+class LimitOptions(TypedDict, total=False):
+    """The arguments of ``set_limits``."""
+
+    key: object
+    limit: int | None
+    rate: str | None
+    paused: bool | None
+    total_limit: int | None
+    total_rate: str | None
+    connection: Any
+
+
+class LimitSender(Protocol):
+    """Publishes the changes of ``set_limits``. Publishing is a higher layer, so ``postroom/__init__.py`` sets it."""
+
+    def send(self, route: "Route[Any]", options: LimitOptions) -> None: ...
+    def asend(self, route: "Route[Any]", options: LimitOptions) -> Coroutine[Any, Any, None]: ...
+
+
 class Route(Generic[P]):
     """The way of one kind of payload into a ``queue`` and out of it: its type, its version, its retries and its
     unique key. A ``Queue`` is the route of its own payloads. Each ``job`` on a shared queue has another."""
+
+    limit_sender: ClassVar[LimitSender]
 
     def __init__(
         self,
@@ -147,6 +170,37 @@ class Route(Generic[P]):
         """Whether the events have keys, by which a broker may shard them."""
         queue = self.queue
         return queue.throttle is not None or queue.order is not None or queue.fair_by is not None or self.unique
+
+    def set_limits(self, **options: Unpack[LimitOptions]) -> None:
+        """Changes the limits of a key or of the whole queue, or pauses a key, as in ``set_limits(key=7, limit=10)``.
+
+        An option that you leave out keeps its value, and None restores the declared one. The change joins the open
+        transaction as an enqueue does, reaches all workers within seconds, and survives deploys. It interrupts no
+        job. On a shared queue, it applies to all the queue's jobs.
+
+        Other Parameters:
+            key: A value of ``limit_by`` or ``fair_by``, or else of ``order_by`` or ``unique_by``. Give a tuple for
+                several fields. If a function computes the key, give its result, or a dict of a call's arguments.
+            limit: How many of the key's jobs may run at the same time. It needs no key if the declared ``limit``
+                counts the whole queue.
+            rate: How many of the key's jobs may start, as in ``"100/m"``. It needs a key as ``limit`` does.
+            paused: True starts no more of the key's jobs, or of a flow's parallel steps. False resumes them, and
+                also ends a hold.
+            total_limit: The limit of the whole queue. Give no key with it.
+            total_rate: The rate of the whole queue. Give no key with it.
+            connection: The transaction to join, as for an enqueue.
+
+        Raises:
+            PostroomError: The key or a value is invalid, the queue declares neither a key nor a limit, or the broker
+                is RabbitMQ. Nothing has changed.
+            PublishError: The broker has not confirmed the change. It is safe to repeat the call.
+        """
+        self.limit_sender.send(self, options)
+
+    @coroutine_function
+    def aset_limits(self, **options: Unpack[LimitOptions]) -> Coroutine[Any, Any, None]:
+        """Works like ``set_limits``, from async code."""
+        return self.limit_sender.asend(self, options)
 
     def encode(self, payload: Any) -> bytes:
         """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
@@ -321,6 +375,8 @@ class Queue(Route[P]):
         self.counted_by: PayloadKey | None = None
         """The key to which the limits apply."""
         self.fair_by: PayloadKey | None = None
+        self.inherits_tenants = False
+        """Whether the events are the steps of a flow with ``limit_by``. They take turns if the broker can do that."""
         self.priorities = priorities
         self.search_by: tuple[str, ...] = ()
         self.keep_details = False

@@ -63,6 +63,7 @@ class Runtime:
         self.workers = workers or Workers()
         self._brokers: dict[int, tuple[Broker, float]] = {}  # by the version of the configuration
         self._without_transactions = -1  # the version for which ``transactions`` has found none
+        self._last_change = 0.0
 
     @property
     def database(self) -> ApplicationDatabase | None:
@@ -93,6 +94,12 @@ class Runtime:
             self._without_transactions = version
             return None
         return created[0].transactions
+
+    def time_of_change(self) -> float:
+        """Returns the time for a change of limits. The latest change wins, so each result is later than the one
+        before, even if the clock is frozen or set back."""
+        self._last_change = max(self.clock(), self._last_change + 1e-6)
+        return self._last_change
 
     def disconnect(self) -> None:
         """Closes all connections of this runtime's broker. Its next use connects again."""

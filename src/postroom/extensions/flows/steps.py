@@ -145,7 +145,9 @@ class Items(Struct):
                 continue
             portable = self._portable(payload, functions)
             message = new_message(self.queue, portable, _NO_ID, priority=priority, headers=inherited)
-            if h.FAIR_KEY in own_headers:
+            if self.queue.inherits_tenants and h.LIMIT_KEY in own_headers:
+                message.headers[h.FAIR_KEY] = own_headers[h.LIMIT_KEY]
+            elif h.FAIR_KEY in own_headers:
                 message.headers[h.FAIR_KEY] = own_headers[h.FAIR_KEY]
             events.append((self.queue.name, message))
         return events

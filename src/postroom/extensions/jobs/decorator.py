@@ -18,6 +18,7 @@ from postroom.errors import DeclarationError
 from postroom.extend import (
     Assignment,
     AssignQueue,
+    LimitOptions,
     Queue,
     QueueOptions,
     declaring_function,
@@ -83,6 +84,8 @@ class Job(Observed[R_co], Protocol[P, R_co]):
     def enqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
     async def aenqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
     def with_options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[P]: ...
+    def set_limits(self, **options: Unpack[LimitOptions]) -> None: ...
+    async def aset_limits(self, **options: Unpack[LimitOptions]) -> None: ...
 
 
 class _Decorator(Protocol):
@@ -138,8 +141,10 @@ def job(name: Any = None, **options: Any) -> Any:
         limit: How many jobs may run at the same time, on all workers together.
         rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
-        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. It cannot
-            be combined with ``limit_by``.
+        total_limit: Like ``limit``, but it always counts the whole queue, also beside ``limit_by`` or ``unique_by``.
+        total_rate: Like ``rate``, but it always counts the whole queue.
+        fair_by: A key, such as the customer. The keys take turns, and one that is alone gets every worker. Beside
+            ``limit_by``, it must be the same key.
         priorities: The calls may have any ``priority``. A key or a limit allows that anyway.
         order_by: A key. Jobs with the same key run one at a time, in the order in which they were enqueued. The later
             ones wait while a failed job is retried. It cannot be combined with ``unique_by``.

@@ -176,6 +176,7 @@ def add_methods(definition: JobDefinition) -> None:
     observer = Observer(definition.route, definition.function)
     for method in ("status", "astatus", "cancel", "acancel", "output", "result", "aresult"):
         attributes[method] = getattr(observer, method)
+    attributes.update(set_limits=definition.route.set_limits, aset_limits=definition.route.aset_limits)
     for method in METHODS:
         attributes.setdefault(method, partial(_refuse_method, definition.function.__name__, method))
 
