@@ -119,6 +119,25 @@ def test_a_delayed_first_event_owns_its_key_until_an_operator_acts(site, broker,
     assert outcomes(consumer, queue, 1) == {first: "ran"}
 
 
+def test_a_first_event_owns_its_key_until_it_ends_in_a_stopping_consumer(site, broker, queue):
+    (first,) = publish(broker, queue, "a")
+    stopping = subscribed(site, queue, unique(keep="first"))
+    held = stopping.next(queue, 1)
+    stopping.unsubscribe(queue)
+    eventually(lambda: not broker.figures(queue).consumers, "the consumer takes no more events")
+    duplicates = []
+    for waiting in (1, 2):
+        duplicates += publish(broker, queue, "a")
+        await_backlog(stopping, queue, waiting)
+    stopping.ack(held)
+    eventually(lambda: broker.find(queue, first) is None, "the first event has ended")
+    (later,) = publish(broker, queue, "a")
+    assert stopping.rest() == []
+    stopping.close()
+    found = outcomes(subscribed(site, queue, unique(keep="first")), queue, 3)
+    assert found == dict.fromkeys(duplicates, first) | {later: "ran"}
+
+
 def test_a_debounced_event_is_delayed_until_its_key_is_quiet(site, broker, queue):
     (event,) = publish(broker, queue, "a")
     await_backlog(subscribed(site, queue, unique(debounce=600, debounce_max=6000)), queue, 1)

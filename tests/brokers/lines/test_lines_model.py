@@ -229,7 +229,8 @@ class History:
         while True:
             if self.workers:
                 model.merge_returned()
-            if is_served:
+            is_key_owned = model.options.key == "first" and any(map(model.options.merges, model.running))
+            if is_served or is_key_owned:
                 model.merge_arrived()
             self.loop.run_until_idle()
             if not self.deliveries:

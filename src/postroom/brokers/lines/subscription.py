@@ -42,6 +42,8 @@ MAX_DELAY: Final = 0.05
 LATE_TIMER: Final = 0.25
 """Seconds that a session leaves a timer to the session that has set it."""
 RECONCILE_INTERVAL: Final = 0.5
+STOPPING_POLL_INTERVAL: Final = 0.1
+"""Seconds between the rounds of a stopping session that files events. No publisher wakes such a session."""
 MAX_LAST_ROUNDS: Final = 20
 MAX_FOLLOWERS: Final = 250
 MAX_DUPLICATES: Final = 250
@@ -141,7 +143,7 @@ class LineStore(ABC):
 
 class KeyedSubscription:
     """Runs the rounds of one session for one queue. Call ``run`` when the monotonic time ``due`` has come. With a
-    ``prefetch`` of 0, the session only releases what it still holds. A round calls ``recall`` with the held events
+    ``prefetch`` of 0, the session is stopping, and takes no events. A round calls ``recall`` with the held events
     whose limits a control has changed."""
 
     def __init__(
@@ -190,7 +192,7 @@ class KeyedSubscription:
     # What the session reports, once the broker has stored it
 
     def change(self, prefetch: int, demand: KeyDemand) -> None:
-        if demand.rules != self.demand.rules or (prefetch and not self.prefetch):
+        if demand.rules != self.demand.rules or bool(prefetch) != bool(self.prefetch):
             self._lines = None
         self.prefetch, self.demand = prefetch, demand
         self.look()
@@ -262,7 +264,7 @@ class KeyedSubscription:
                     self.store.discard()
                 if lines is not None:
                     self._release(lines, standing)
-                    is_filing = self._file(lines)
+                    is_filing = self._file(lines, standing)
                     taken = self._take(lines, standing, is_filing)
                     limits = self._changed_limits(lines, taken)
                     is_new, rows = lines.is_new, lines.changes()
@@ -306,7 +308,7 @@ class KeyedSubscription:
         lines = cached if standing.version == self._version else None
         head = decode_head(standing.head) if lines is None else lines.head
         if head is not None and (lines is None or lines.limits.version != standing.controls_version):
-            # A session that only releases events must reopen lines by the limits of those that take them.
+            # A stopping session must follow the rules of those that take events, which may be newer than its own.
             lines = self._new_lines(rules if self.prefetch else head.rules, head, standing)
         outdated = None
         if lines is not None:
@@ -328,7 +330,7 @@ class KeyedSubscription:
         if outdated is not None:
             lines.keep_timers_of(outdated)
         if lines.is_new:
-            lines.inherit(self._with_keys(self.store.claims()))
+            lines.inherit(self._with_keys(self.store.claims(), rules))
             self._has_arrivals = True
         return lines
 
@@ -360,21 +362,30 @@ class KeyedSubscription:
             else:
                 lines.put_back(holder, number)
 
-    def _file(self, lines: Lines) -> bool:
+    def _file(self, lines: Lines, standing: RoundStart) -> bool:
         """Files new events, and returns whether more may be left."""
-        if not self._has_arrivals or not self.prefetch:
+        if self.prefetch:
+            should_file = self._has_arrivals
+        else:
+            should_file = not standing.subscribers and self._owns_unique_key(lines)
+        if not should_file:
             return self._has_arrivals
         arrivals, has_more = self.store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
-        lines.add_arrivals(self._with_keys(arrivals))
+        lines.add_arrivals(self._with_keys(arrivals, lines.rules))
         if not has_more:
             self._filing_since = None
         elif self._filing_since is None:
             self._filing_since = time.monotonic()
         return has_more
 
-    def _with_keys(self, events: list[E]) -> list[E]:
+    def _owns_unique_key(self, lines: Lines) -> bool:
+        """Returns whether the session holds an event with ``keep="first"``. Its duplicates are recognised only if
+        they are filed before it ends."""
+        options = (lines.rules.uniqueness_of(delivery.message.headers) for delivery in self._held.values())
+        return any(uniqueness is not None and uniqueness.keep == "first" for uniqueness in options)
+
+    def _with_keys(self, events: list[E], rules: KeyRules) -> list[E]:
         """Reads missing keys from the payloads, so that a new option also applies to the existing backlog."""
-        rules = self.demand.rules
         lacking = {event.number: event for event in events if rules.lacks_keys(event.headers)}
         numbers = list(lacking)
         for start in range(0, len(numbers), BODIES_BATCH_SIZE):
@@ -477,6 +488,8 @@ class KeyedSubscription:
             self.look(self.timer - standing.now + (0.0 if self._has_set_timer else LATE_TIMER))
         if lines.head.holders - standing.subscribers - {holder} and self.prefetch:
             self.look(RECONCILE_INTERVAL)
+        if not self.prefetch and self._owns_unique_key(lines):
+            self.look(RECONCILE_INTERVAL if standing.subscribers else STOPPING_POLL_INTERVAL)
         if has_changed and lines.is_startable and not self.has_room and self._is_shared_with_idle:
             self.store.wake_others()
         if not self.prefetch and not self._held:

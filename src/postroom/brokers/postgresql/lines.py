@@ -169,7 +169,8 @@ class PostgreSQLLines(LineStore):
             for lane in self._subscription.lanes.values():
                 lane.empty = False
             cursor[""] = b""  # the lines are no longer new
-        names = [lane.name for lane in self._subscription.lanes.values() if not lane.empty]
+        is_stopping = not self._subscription.prefetch  # Then no poll says which lanes have events.
+        names = [lane.name for lane in self._subscription.lanes.values() if is_stopping or not lane.empty]
         if not names:
             return [], False
         cursors = {name: msgpack.decode(cursor.get(name, b"\x90"), type=Cursor) for name in names}
