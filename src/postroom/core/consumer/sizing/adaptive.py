@@ -469,8 +469,12 @@ class AdaptiveSize(PoolSize):
         """Asks for the executors that are in use, plus those that the most demanding queue could fill and afford."""
         in_use = [load for load in self._loads.values() if load.executor.accepts_events and load.company is not None]
         needed = max(1, len(in_use))
+        required = needed  # by the queues that have declared their size, or cannot share a process
         for profile in busy:
-            needed = max(needed, min(len(in_use) + self._wanted_processes(profile, in_use), profile.process_cap[0]))
+            wanted = min(len(in_use) + self._wanted_processes(profile, in_use), profile.process_cap[0])
+            needed = max(needed, wanted)
+            if profile.is_exempt or profile.company is Company.EXCLUSIVE:
+                required = max(required, wanted)
         able = sum(executor.accepts_events for executor in self._members)
         self._short_since = min(self._short_since, now) if needed > able else math.inf
         if needed < self.processes:
@@ -479,7 +483,8 @@ class AdaptiveSize(PoolSize):
             return
         self._needed_at = now
         if self._start_seconds > PATIENCE and now - self._short_since < self._start_seconds:
-            needed = min(needed, self._cores + 1)  # A brief peak would be over before a further import has ended.
+            # A brief peak would be over before a further import has ended.
+            needed = max(required, min(needed, self._cores + 1))
         if needed > self.processes and able >= self.processes:  # The memory of a starting process is not known yet.
             self.processes = needed
             self._grown_at = now
