@@ -23,16 +23,22 @@ CALLED_CLASSES = {
     "faults": "testing.fault_mode.Faults",
 }
 METHODS_FROM = {
-    "Job": ("extensions.jobs.enqueuer.Enqueuer", "extensions.jobs.observer.Observer"),
+    "Job": ("extensions.jobs.enqueuer.Enqueuer", "extensions.jobs.observer.Observer", "core.queues.queue.Route"),
     "PostroomMixin": ("testing.room.PostroomFixture",),
 }
 OPTION_TYPES = {
     "job": "extensions.jobs.decorator.JobOptions",
+    "set_limits": "core.queues.queue.LimitOptions",
     "with_options": "extensions.jobs.enqueuer.EnqueueOptions",
 }
 """The TypedDict that has the annotations of a function's ``**options``."""
 
-MEMBERS = {"Queue": (), "PostroomFixture": (), "AsyncRun": ("once",), "BatchWorker": ("consume_batch",)}
+MEMBERS = {
+    "Queue": ("set_limits", "aset_limits"),
+    "PostroomFixture": (),
+    "AsyncRun": ("once",),
+    "BatchWorker": ("consume_batch",),
+}
 """The members to show, for the classes whose others are internal or documented elsewhere."""
 
 OVERLOADED = ("status", "astatus", "cancel", "acancel", "output", "result", "aresult")

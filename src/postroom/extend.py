@@ -13,11 +13,11 @@ To reach the process's state
     broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a
     synchronous handler await something.
 To declare a queue
-    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, ``LimitOptions``, and ``register`` stores it. A job's function has
+    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and ``register`` stores it. A job's function has
     the attribute ``DEFINITION``. A function that declares on the application's behalf is marked with ``declares``,
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
     ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
-    declaration behind a project's own decorator.
+    declaration behind a project's own decorator. ``LimitOptions`` are the arguments of ``set_limits``.
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
     ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the

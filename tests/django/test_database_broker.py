@@ -437,3 +437,26 @@ def test_a_database_that_cannot_be_the_broker(shop: Shop, broker: str, said: str
     shop.env["PROJECT_BROKER"] = broker
     ended = shop.python(str(PROJECT / "manage.py"), "check")
     assert said in ended.stderr
+
+
+@pytest.mark.parametrize("has_outbox", [False, True])
+def test_set_limits_joins_the_transaction(shop: Shop, tmp_path: Path, has_outbox: bool) -> None:
+    url = f"sqlite:///{tmp_path}/broker.db"
+    shop.runs(
+        """
+from asgiref.sync import async_to_sync
+from postroom import Queue
+partner = Queue("partner", limit=2, limit_by="tenant")
+for ending in ("rollback", "commit"):
+    with transaction.atomic():
+        partner.set_limits(key=ending, limit=10)
+        async_to_sync(partner.aset_limits)(key=ending, paused=True)
+        transaction.set_rollback(ending == "rollback")
+""",
+        PROJECT_BROKER=url if has_outbox else "database",
+    )
+    with closing(connect(url) if has_outbox else shop.broker) as broker:
+        assert broker.controls is not None
+        assert [control.key for control in broker.controls.of_queue("partner", 10)] == ["commit", "commit"]
+        assert "postroom:controls" not in broker.queues()
+    assert shop.in_outbox() == 0

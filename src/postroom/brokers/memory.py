@@ -125,8 +125,8 @@ class MemoryBroker(Broker):
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
         if queue == CONTROLS:
             self.controls.change(decode_controls(messages))
-            return
-        self.put(queue, map(self._on_own_clock, messages), delay)
+        else:
+            self.put(queue, map(self._on_own_clock, messages), delay)
         self.published(queue, messages)
 
     def _on_own_clock(self, message: Message) -> Message:

@@ -4,10 +4,12 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from typing import Any
 
 from msgspec import structs
 
-from postroom.base.policy.key_rules import TENANT, Throttle
+from postroom.base.policy.controls import Setting
+from postroom.base.policy.key_rules import TENANT, KeyRules, Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.brokers.memory import MemoryBroker
@@ -25,6 +27,7 @@ from postroom.core.history.recorder import Recorder, RecordOptions
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
+from postroom.core.queues.queue import Queue
 from postroom.core.queues.roles import role_of
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.handler_loop import current_loop
@@ -67,6 +70,7 @@ class Drain(InlineConsumer):
         self._is_eager = is_eager
         self._held: list[tuple[str, QueuedEvent]] | None = None if timeouts else []  # the timers of waits
         self._existing: list[str] = []  # queues in the broker
+        self._pause_versions: dict[str, int] = {}  # of the latest pause or resumption of a key, by queue
         self._runs = 0
         self._error: BaseException | None = None
         self._log: _SilentLog = _SilentLog(broker)
@@ -93,8 +97,11 @@ class Drain(InlineConsumer):
         if self._error is not None:
             raise self._error
         if self._only is None:
+            assigned = registry.assignments()
             others = [
-                self.broker.figures(name) for name in self.broker.queues() if name not in registry.assignments()
+                self.broker.figures(name)
+                for name in self.broker.queues()
+                if name not in assigned or self.broker.controls.pauses(name, 1)
             ]
             self.drained.left = sum(figures.ready + (figures.delayed or 0) for figures in others)
         return self._counted()
@@ -161,7 +168,9 @@ class Drain(InlineConsumer):
         if self._is_eager:
             outcomes = [(events, _without_retry(outcome), error) for events, outcome, error in outcomes]
         super().settle(outcomes)
-        if (existing := self.broker.queues()) != self._existing:
+        have_pauses_changed = self._follow_pauses()
+        existing = self.broker.queues()
+        if have_pauses_changed or existing != self._existing:
             self._existing = existing
             for extension in current().extensions.select(Extension.declare):
                 for name in existing:
@@ -169,26 +178,48 @@ class Drain(InlineConsumer):
             assignments = [each for name, each in registry.assignments().items() if name in existing]
             self.serve([self._declaration(each) for each in assignments if self._only in (None, each.queue.name)])
 
+    def _follow_pauses(self) -> bool:
+        """Gives back the prefetched events of the queues whose pauses have changed, and returns whether there are
+        such queues. They must be served again."""
+        with self.broker.lock:
+            versions = {
+                name: control.version
+                for name, controls in self.broker.controls.stored.items()
+                for control in controls.rows.values()
+                if control.setting is Setting.PAUSED
+            }
+        changed = [name for name, version in versions.items() if version != self._pause_versions.get(name)]
+        self._pause_versions = versions
+        for name in changed:
+            if (queue := self.deliveries.queues.get(name)) is not None:
+                self.deliveries.unsubscribe(queue)
+                queue.declaration = self._declaration(registry.assignments()[name])
+        return bool(changed)
+
     def _declaration(self, assignment: Assignment) -> QueueDeclaration:
         """Returns a queue's declaration without prefetch limits, batch delays, limits and rates, which would only
         slow a test down. ``unique_by`` still applies, unless a single queue is drained."""
         declared = declaration_of(assignment)
-        rules = declared.keys
-        if rules is not None:
-            unique = rules.unique if self._only is None else {}
-            is_by_unique_key = bool(unique) and rules.throttle is not None and rules.throttle.unique
-            if rules.key_level == TENANT and not rules.fair:  # without its limit, the broker has no tenants
-                self.deliveries.holds.local_rules[declared.name] = rules
-            rules = structs.replace(
-                rules,
-                throttle=Throttle(unique=True) if is_by_unique_key else None,
-                unique=unique,
-                total=None,
-                ignores_limits=True,
-            )
+        rules = None if declared.keys is None else self._without_limits(assignment.queue, declared.keys)
         # An event that is fetched ahead cannot be overtaken.
         takes_turns = rules is not None and (rules.fair or rules.priorities)
         return structs.replace(declared, prefetch=1 if takes_turns else MAX_RUNS, batch_seconds=0.0, keys=rules)
+
+    def _without_limits(self, queue: Queue[Any], rules: KeyRules) -> KeyRules:
+        """Returns the rules for the broker. It learns of the tenants of ``limit_by`` only if the test pauses one,
+        because otherwise their jobs run in the order in which they were enqueued."""
+        unique = rules.unique if self._only is None else {}
+        is_by_unique_key = bool(unique) and rules.throttle is not None and rules.throttle.unique
+        throttle = Throttle(unique=True) if is_by_unique_key else None
+        is_fair = rules.fair
+        if rules.key_level == TENANT and queue.fair_by is None:
+            if queue.name in self._pause_versions:
+                self.deliveries.holds.local_rules.pop(queue.name, None)
+                throttle = None if is_fair else Throttle(by_key=True)
+            else:
+                self.deliveries.holds.local_rules[queue.name] = rules
+                is_fair = False
+        return structs.replace(rules, throttle=throttle, fair=is_fair, unique=unique, total=None, ignores_limits=True)
 
     def count_done(self, events: list[InFlightEvent]) -> None:
         self.drained.done += len(events)

@@ -17,6 +17,7 @@ from postroom.base.settings import TEST_BROKER
 from postroom.base.wire.codec import parse
 from postroom.base.wire.headers import RUNNER, name_of, text
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
@@ -151,8 +152,8 @@ class PostroomFixture:
 
         Returns:
             The numbers of jobs that are ``done``, ``buried`` or ``dropped``, and of those that are ``left`` because
-            their queue has no handler. ``failed`` and ``retried`` (by ``Retry``) count attempts, so one job may
-            count several times.
+            their queue has no handler or their key is paused. ``failed`` and ``retried`` (by ``Retry``) count
+            attempts, so one job may count several times.
 
         Raises:
             PostroomError: Jobs are left after 10,000 runs, or an event loop is running: use ``adrain`` there.
@@ -206,7 +207,7 @@ class PostroomFixture:
                     self._live.append(LiveEvent(payload, to.split(), text(each.headers, LATEST) or None))
         elif queue == REVOKED:
             self._revoked += [user for each in messages if isinstance(user := parse(each.body), str)]
-        else:  # the events that resume a flow are Postroom's own
+        elif queue != CONTROLS:  # the events that resume a flow are Postroom's own
             self._published += [
                 (queue, name_of(each.headers), each.body) for each in messages if RUNNER not in each.headers
             ]

@@ -126,6 +126,10 @@ def test_a_priority_that_cannot_work_is_refused(postroom, options, says):
     ("options", "is_refused"),
     [
         ({"fair_by": "key"}, True),
+        ({"limit_by": "key"}, True),
+        ({"limit_by": "key", "limit": 2, "total_rate": "1/s"}, True),
+        ({"total_limit": 2, "total_rate": "1/s"}, False),
+        ({"limit_by": "key", "fair_by": "key", "limit": 2}, False),
         ({"priorities": True}, True),
         ({"unique_by": "key", "debounce": 5}, True),
         ({"unique_by": "key", "keep": "first"}, True),

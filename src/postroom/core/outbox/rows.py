@@ -12,6 +12,7 @@ from postroom.base.databases.connections import ConnectionTarget, Execute
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import OUTBOX, RESULTS
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.brokers.transactions import Transactions
 from postroom.core.runtime.runtime import broker as current_broker
 from postroom.core.runtime.runtime import current
@@ -72,6 +73,8 @@ class Transaction(Struct):
 
 def described(queue: str, messages: Sequence[Message]) -> str:
     """Returns a phrase for a log line, with the first event's id, the number of further events, and the queue."""
+    if queue == CONTROLS:
+        return "a call of set_limits"
     if not messages:
         return f"no job for queue {queue!r}"
     if len(messages) == 1:
