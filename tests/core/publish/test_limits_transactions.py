@@ -60,7 +60,7 @@ def url(partner, database, postgres_server):
 
 
 def limits():
-    assert set(runtime.broker().queues()) <= {"partner"}
+    assert "postroom:controls" not in runtime.broker().queues()
     return {control.key: control.value for control in runtime.broker().controls.of_queue("partner", 100)}
 
 
@@ -133,6 +133,24 @@ def test_a_bound_session_is_joined(partner, database, url, local, has_outbox):
     ended = forked.run(["-c", BOUND_APP, database.url, broker], local.folder, environment, "")
     assert ended.returncode == 0, ended.stderr
     configure(broker=broker)
+    assert limits() == {"commit": 10}
+
+
+@pytest.mark.medium
+def test_until_empty_forwards_a_change_from_the_outbox(partner, local):
+    path = str(local.folder / "shop.db")
+    (local.folder / "plans.py").write_text(f"import sqlite3\ndef connect(): return sqlite3.connect({path!r})")
+    local.environment["POSTROOM_OUTBOX"] = "plans:connect"
+    configure(broker=local.broker)
+    with closing(sqlite3.connect(path)) as connection:
+        for statement in Dialect("sqlite").create_statements([OUTBOX]):
+            connection.execute(statement)
+        for ending in ("rollback", "commit"):
+            partner.set_limits(key=ending, limit=10, connection=connection)
+            getattr(connection, ending)()
+    assert limits() == {}
+    ended = local.command("process_queue", "--queue", local.invites, "--until-empty")
+    assert ended.status == 0, ended
     assert limits() == {"commit": 10}
 
 

@@ -48,9 +48,9 @@ OF_KEYS = {"fair_by", "priorities", "keep", "debounce", "debounce_max"}
 """These only change the order of the queue's events, or go with ``unique_by``. See ``test_job_keys``."""
 OF_THE_QUEUE = {
     *("processes", "max_concurrency", "dedicated", "thread_safe", "prefetch", "recycle_events", "recycle_memory"),
-    *("burst", "steady", "missed", "search_by", "keep_details", "group", "priority"),
+    *("burst", "steady", "missed", "search_by", "keep_details", "group", "priority", "total_limit", "total_rate"),
 }
-"""These describe the job's executors, checks and history, so they hold for whatever runs in its queue."""
+"""These describe the job's executors, totals, checks and history, so they hold for whatever runs in its queue."""
 
 
 def test_no_option_is_left_out():

@@ -4,6 +4,7 @@ from collections.abc import Collection
 from contextlib import closing, suppress
 
 from postroom.base.databases.tables import MissingTables
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.errors import PostroomError
 
 from .drain import DrainOutcome, drain
@@ -13,11 +14,12 @@ from .sources import sources
 def drain_outboxes(queues: Collection[str]) -> str:
     """Publishes the committed rows of these queues, whichever process has written them. Returns an empty string when
     the broker has all of them, and otherwise the reason why it may not."""
+    wanted = {*queues, CONTROLS}  # A change of limits may pause some of their jobs.
     try:
         for source in sources():
             with suppress(MissingTables), closing(source.open()) as database:
                 for queue in database.queues() if database.writable() else ():
-                    while queue in queues and drain(database, queue, wait=True) is DrainOutcome.MORE:
+                    while queue in wanted and drain(database, queue, wait=True) is DrainOutcome.MORE:
                         pass
     except PostroomError as error:
         return str(error)
