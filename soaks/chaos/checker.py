@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from postroom.brokers.tables.claims import LEASE
 
-from . import flow_checker, reasons, stream_checker
-from .events import HARD_TIMEOUT, Event, Flow, Removal, Round, Run
+from . import flow_checker, limits, reasons, stream_checker
+from .events import HARD_TIMEOUT, Change, Event, Flow, Removal, Round, Run
 from .history import CRASH, Harm, Letter, Record, Removed, result_of
 from .plan import Plan
 from .programs import SYNC
@@ -142,7 +142,9 @@ def liveness(round: Round) -> Findings:
     for workload in round.plan.workloads:
         events = [event for event in round.events if event.workload is workload]
         runs = [(run.at, run.until) for _, run in _runs_of(events)]
-        for since, until in _gaps([*faults, *runs, (round.state.at, round.state.at)], IDLE):
+        for since, until in _gaps(
+            [*faults, *runs, *limits.pauses(round, workload), (round.state.at, round.state.at)], IDLE
+        ):
             waiting = [event for event in events if _waits(round, event, until - IDLE, until)]
             if workload.is_task and until - since < IDLE + reasons.LOST_AFTER:
                 waiting = [event for event in waiting if not reasons.for_an_orphan(round, event, since)]
@@ -291,10 +293,43 @@ def limit(round: Round) -> Findings:
     for workload in round.plan.workloads:
         most = workload.limit or int(workload.ordered or workload.unique)
         for events in round.by_key(workload) if most else []:
-            for moment, running in _more_than(most, _runs_of(events)):
-                counted = [e for e, r in running if not reasons.for_an_overlap(round, e, r, moment)]
-                if len(counted) > most:
-                    yield f"{len(counted)} ran at the same time, and {most} may", counted
+            yield from _over_limit(round, events, most, round.changes_of(workload, events[0].publish.key, "limit"))
+
+
+def total_limit(round: Round) -> Findings:
+    """No more events of all keys together run at the same time than ``total_limit`` allows."""
+    for workload in round.plan.workloads:
+        events = [event for event in round.events if event.workload is workload]
+        changes = round.changes_of(workload, None, "total_limit")
+        if workload.total_limit or changes:
+            yield from _over_limit(round, events, workload.total_limit or math.inf, changes)
+
+
+def pause(round: Round) -> Findings:
+    """No event starts while its key is paused."""
+    for event, run in _runs_of(round.events):
+        changes = round.changes_of(event.workload, event.publish.key, "paused")
+        if all(limits.values_in_force(round, changes, run.at, run.at, [run.node])):
+            yield "it started while its key was paused", [event]
+
+
+def hold(round: Round) -> Findings:
+    """No event starts while a ``Retry`` holds its key or its queue."""
+    for held, holder in round.holds:
+        for event, run in _runs_of(event for event in round.events if event.workload.queue == held.queue):
+            left = held.at + held.seconds - run.at
+            if left > CLOCKS and limits.forbids(round, held, holder, event, run):
+                scope = "queue" if held.key is None else "key"
+                yield f"it started while {holder.event} held its {scope} for another {left:.2f} s", [event]
+
+
+def control_lost(round: Round) -> Findings:
+    """In the end, the broker has the last value that was set for each limit."""
+    stored = {(queue, key, setting): value for queue, key, setting, value in round.state.controls}
+    for name, changes in round.changes.items():
+        expected = limits.values_in_force(round, changes, math.inf, math.inf, nodes=[])
+        if stored.get(name) not in expected:
+            yield f"{name} is {stored.get(name)}, and was set to {expected}", []
 
 
 def rate(round: Round) -> Findings:
@@ -313,7 +348,9 @@ def rate(round: Round) -> Findings:
                     continue
                 # After each restart, and when the key moves to another consumer, one event may start too early.
                 early = max(len(faults), earlier.node != later.node)
-                if later.at - earlier.at < (RATE_WINDOW - 1 - early) / workload.rate:
+                changes = round.changes_of(workload, first.publish.key, "rate")
+                allowed = limits.highest(round, changes, workload.rate, earlier.at, later.at)
+                if later.at - earlier.at < (RATE_WINDOW - 1 - early) / allowed:
                     yield f"{RATE_WINDOW + 1} started within {later.at - earlier.at:.2f} s", [first, last]
                     break
 
@@ -468,6 +505,10 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
     once,
     order,
     limit,
+    total_limit,
+    pause,
+    hold,
+    control_lost,
     rate,
     concurrency,
     threads,
@@ -514,6 +555,17 @@ def _more_than(most: int, runs: Runs) -> Iterator[tuple[float, Runs]]:
         running = [*(pair for pair in running if pair[1].until > run.at), (event, run)]
         if len(running) > most:
             yield run.at, running
+
+
+def _over_limit(round: Round, events: list[Event], declared: float, changes: list[Change]) -> Findings:
+    """Finds the starts that exceed the limit in force. Running events go on when a limit is lowered."""
+    for moment, running in _more_than(1, _runs_of(events)):
+        most = limits.highest(round, changes, declared, moment, moment)
+        if len(running) <= most:
+            continue
+        counted = [event for event, run in running if not reasons.for_an_overlap(round, event, run, moment)]
+        if len(counted) > most:
+            yield f"{len(counted)} ran at the same time, and {most} may", counted
 
 
 def _beyond(round: Round, node: str, runs: Runs, total: int, each: int) -> Findings:

@@ -1,5 +1,6 @@
 """Sorts the records of a history by event, for the checker."""
 
+import math
 from collections.abc import Sequence
 
 from msgspec import Struct, field
@@ -14,7 +15,9 @@ from .history import (
     Ended,
     Fault,
     Harm,
+    Held,
     Letter,
+    LimitSet,
     Publish,
     Reached,
     Record,
@@ -23,6 +26,7 @@ from .history import (
     Requeue,
     Retried,
     ScheduleSet,
+    SetLimit,
     State,
     StepBegan,
     Ticked,
@@ -48,6 +52,13 @@ class Run(Struct, eq=False):
     until: float
     outcome: str = "killed"
     error: str = ""
+
+
+class Change(Struct, eq=False):
+    """One call of ``set_limits``, and when it has returned."""
+
+    call: SetLimit
+    done_at: float = math.inf
 
 
 class Removal(Struct, eq=False):
@@ -124,6 +135,8 @@ class Round:
         self.schedules = [each for each in records if isinstance(each, ScheduleSet)]
         self.ticks = sorted((each for each in records if isinstance(each, Ticked)), key=lambda each: each.at)
         self.state = [each for each in records if isinstance(each, State)][-1]
+        self.changes: dict[tuple[str, str | None, str], list[Change]] = {}
+        self.holds: list[tuple[Held, Run]] = []
         workloads = {each.queue: each for each in plan.workloads}
         events: dict[str, Event] = {}
         flows: dict[str, Flow] = {}
@@ -155,6 +168,12 @@ class Round:
                     removals[each.removal] = Removal(each)
                 case Removed():
                     removals[each.removal].answer = each
+                case SetLimit():
+                    self.changes.setdefault((each.queue, each.key, each.setting), []).append(Change(each))
+                case LimitSet():
+                    self.changes[each.queue, each.key, each.setting][-1].done_at = each.at
+                case Held():
+                    self.holds.append((each, runs[each.run]))
                 case Began():
                     runs[each.run] = Run(each.event, each.node, each.pid, each.attempt, each.at, each.at)
                     events[each.event].runs.append(runs[each.run])
@@ -196,6 +215,10 @@ class Round:
         freezes = [each for each in self.faults if each.harm in (Harm.STALL, Harm.EXPIRE) and run.node in each.nodes]
         limit = run.at + (event.publish.timeout or event.workload.timeout)
         return run.outcome == "killed" and any(each.at < run.until + 1 and limit < each.until + 1 for each in freezes)
+
+    def changes_of(self, workload: Workload, key: str | None, setting: str) -> list[Change]:
+        """The changes of one setting, in order."""
+        return self.changes.get((workload.queue, key, setting), [])
 
     def by_key(self, workload: Workload) -> list[list[Event]]:
         """The events of a queue, grouped by key. A limit without ``limit_by`` makes them one group."""

@@ -109,6 +109,32 @@ class Removed(Entry):
     complete: bool = False
 
 
+class SetLimit(Entry):
+    """Recorded before the call of ``set_limits``. A rate is in starts a second, a pause is 1, and None restores."""
+
+    queue: str
+    key: str | None
+    setting: str
+    value: int | None
+
+
+class LimitSet(Entry):
+    """The last call of ``set_limits`` for this setting has returned."""
+
+    queue: str
+    key: str | None
+    setting: str
+
+
+class Held(Entry):
+    """Recorded before a run raises ``Retry`` with a hold of this key, or of its whole queue."""
+
+    run: str
+    queue: str
+    key: str | None
+    seconds: float
+
+
 class ScheduleSet(Entry):
     """A schedule was set at run time. The call had returned at ``since`` on the wall clock."""
 
@@ -224,7 +250,8 @@ class State(Entry):
     the steps that have rows in the tables of results, for each flow that is not dead. ``recorded``: the outcomes
     of each event in Postroom's own history, once that was read. ``gaps``: the times that it admits not to know.
     ``found``: for some events, the ids that a search for their order has returned. ``of_ada``: those that a
-    search for her address has returned. ``outputs``: the chunks of each event that writes output."""
+    search for her address has returned. ``outputs``: the chunks of each event that writes output.
+    ``controls``: the queue, key, setting and value of each limit that is stored, as in ``SetLimit``."""
 
     committed: set[str] = field(default_factory=set)
     effects: dict[str, int] = field(default_factory=dict)
@@ -238,10 +265,13 @@ class State(Entry):
     found: dict[str, list[str]] = field(default_factory=dict)
     of_ada: list[str] = field(default_factory=list)
     outputs: dict[str, list[str]] = field(default_factory=dict)
+    controls: list[tuple[str, str | None, str, int]] = field(default_factory=list)
 
 
-Call = Publish | Answer | Cancel | Cancelled | Requeue | Retried | Remove | Removed | ScheduleSet
-Record = Started | Call | Began | StepBegan | Reached | Alive | Ended | Ticked | Fault | Trouble | State
+Call = (
+    Publish | Answer | Cancel | Cancelled | Requeue | Retried | Remove | Removed | ScheduleSet | SetLimit | LimitSet
+)
+Record = Started | Call | Began | StepBegan | Reached | Alive | Held | Ended | Ticked | Fault | Trouble | State
 FILE = "history"
 REMOVERS_LOCK = "removers.lock"
 """The file that processes lock while they remove events. At the end, the round takes the lock from all of them."""

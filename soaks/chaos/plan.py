@@ -5,7 +5,17 @@ from random import Random
 from msgspec import Struct
 
 from .programs import FlowLoad, draw_load
-from .workloads import WORKLOADS, Workload, add_removals, batches, tasks, vary_execution, vary_keys, vary_operation
+from .workloads import (
+    WORKLOADS,
+    Workload,
+    add_removals,
+    batches,
+    tasks,
+    vary_execution,
+    vary_keys,
+    vary_limits,
+    vary_operation,
+)
 
 FILE = "plan.json"
 SCHEDULED = "ticks"
@@ -154,6 +164,8 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
         workload.awaited = is_awaited
     for workload in plan.workloads if broker != "rabbitmq" else ():
         vary_keys(workload, Random(f"{seed} keys {workload.queue}"))
+    for workload in plan.workloads:
+        vary_limits(workload, Random(f"{seed} limits {workload.queue}"), has_lines=broker != "rabbitmq")
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)
     plan.streams = broker != SIMULATED and Random(f"{seed} streams 10").random() < 0.4

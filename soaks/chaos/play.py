@@ -64,6 +64,8 @@ def play(stage: Stage, faults: Mapping[str, Kind], folder: Path) -> list[Record]
         for node in plan.publishers:
             with stage.harming(Harm.STOP, [node]):
                 stage.stop(node)
+        if any(workload.changing for workload in plan.workloads):
+            stage.look("resume")
         _wait_for_consumers(stage)
         _wait_for_schedules(stage)
         if plan.streams:

@@ -41,7 +41,7 @@ def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
         if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and fault not in repeating
         if not _is_reported(round, fault, event)
         if any(
-            death < fault.until and fault.at < _settled(round, node, death + ON_BURIED_WAIT)
+            death < fault.until and fault.at < settled(round, node, death + ON_BURIED_WAIT)
             for death in deaths
             for node in round.plan.consumers
             if node in fault.nodes
@@ -114,7 +114,7 @@ def for_a_failed_retry(round: Round, event: Event) -> list[Fault]:
         if event.workload.is_task and run.outcome == "failed"
         for fault in round.faults
         if fault.harm in (Harm.DISCONNECT, Harm.SILENCE) and run.node in fault.nodes
-        if fault.at < _settled(round, run.node, run.until) and run.until < fault.until
+        if fault.at < settled(round, run.node, run.until) and run.until < fault.until
     ]
 
 
@@ -134,7 +134,7 @@ def for_a_suspect(round: Round, event: Event, run: Run) -> list[Fault]:
         for fault in round.faults
         if fault.harm not in (Harm.STALL, Harm.STOP, Harm.RELOAD)
         and fault.at < run.at
-        and any(event.publish.at < _settled(round, node, fault.until) for node in fault.nodes)
+        and any(event.publish.at < settled(round, node, fault.until) for node in fault.nodes)
     ]
 
 
@@ -152,12 +152,12 @@ def for_a_failed_start(round: Round, event: Event, run: Run) -> list[Fault]:
 def for_more_pools(round: Round, earlier: Run, later: Run) -> int:
     """How many reloads may have come between two runs on one node. Each of them starts another pool."""
     reloads = [fault.at for fault in round.faults if fault.harm is Harm.RELOAD and earlier.node in fault.nodes]
-    return sum(at < later.at and earlier.at < _settled(round, earlier.node, at) for at in reloads)
+    return sum(at < later.at and earlier.at < settled(round, earlier.node, at) for at in reloads)
 
 
 def interrupted_by(round: Round, run: Run, limit: float) -> float:
     """When the run's consumer has certainly enforced this time limit."""
-    return _settled(round, run.node, run.at + limit, (Harm.STALL, Harm.EXPIRE))
+    return settled(round, run.node, run.at + limit, (Harm.STALL, Harm.EXPIRE))
 
 
 def killed_by(round: Round, run: Run, limit: float) -> float:
@@ -183,7 +183,7 @@ def for_a_late_repeat(round: Round, event: Event, run: Run) -> list[Fault]:
 def for_a_repeated_step(round: Round, flow: Flow, earlier: list[Run], run: Run) -> list[Fault]:
     """The faults that may each have caused one more run of a step: they may have come between an ``earlier`` run and
     its checkpoint, or have duplicated the step's event so that two consumers hold it at once."""
-    is_concurrent = any(run.at < _settled(round, other.node, other.until) for other in earlier)
+    is_concurrent = any(run.at < settled(round, other.node, other.until) for other in earlier)
     return [
         fault
         for fault in round.faults
@@ -224,7 +224,7 @@ def for_a_revived_parent(round: Round, earlier: list[Run], run: Run) -> list[Fau
 def for_a_late_step(round: Round, runs: list[Run], later: Run, run: Run) -> list[Fault]:
     """The faults that let this one of a step's ``runs`` start after the run of a ``later`` step. A failover has lost
     the checkpoint, or the consumer had lost its event and started the step before it could notice."""
-    stored_by = min(later.at, _settled(round, runs[0].node, runs[0].until))
+    stored_by = min(later.at, settled(round, runs[0].node, runs[0].until))
     return [
         fault
         for fault in round.faults
@@ -268,7 +268,7 @@ def for_a_void_cancellation(round: Round, event: Event) -> list[Fault]:
         for fault in (round.faults if round.plan.broker == "rabbitmq" else [])
         if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and event.cancel.at < fault.until
         if any(
-            fault.at < _settled(round, node, event.cancelled.at)
+            fault.at < settled(round, node, event.cancelled.at)
             for node in round.plan.consumers
             if node in fault.nodes
         )
@@ -323,15 +323,14 @@ def for_a_void_requeue(round: Round, event: Event) -> list[Fault]:
         for fault in round.faults
         if fault.harm in harms
         and any(
-            began < fault.until + round.plan.margin and fault.at < _settled(round, node, began)
-            for node in fault.nodes
+            began < fault.until + round.plan.margin and fault.at < settled(round, node, began) for node in fault.nodes
         )
     ]
 
 
 def for_a_late_record(round: Round, event: Event, moment: float) -> bool:
     """Whether a consumer may have written an attempt of the event to Postroom's history only after ``moment``."""
-    return bool(for_a_crash(round, event)) or any(moment < _settled(round, run.node, run.until) for run in event.runs)
+    return bool(for_a_crash(round, event)) or any(moment < settled(round, run.node, run.until) for run in event.runs)
 
 
 def is_caused_by_another(fault: Fault, event: Event) -> bool:
@@ -383,7 +382,7 @@ def _may_be_lost(round: Round, event: Event) -> bool:
 def _voids_a_step(round: Round, fault: Fault, flow: Flow, run: Run) -> bool:
     """Whether the fault may have come between this run and its checkpoint. A stop does so only after its grace."""
     if fault.harm is Harm.STOP:
-        was_running = run.at < fault.until and fault.at < _settled(round, run.node, run.until)
+        was_running = run.at < fault.until and fault.at < settled(round, run.node, run.until)
         return was_running and run.node in fault.nodes and fault.until - fault.at >= round.plan.grace(run.node)
     return _voids(round, fault, flow, run)
 
@@ -443,7 +442,7 @@ def _is_reported(round: Round, fault: Fault, event: Event) -> bool:
         return False
     runs = [run for run in event.runs if _voids(round, fault, event, run)]
     for node in set(fault.nodes).intersection(round.plan.consumers):
-        back = _settled(round, node, fault.until + REPORT_DELAY, (Harm.STALL, *LOSES_CLAIMS))
+        back = settled(round, node, fault.until + REPORT_DELAY, (Harm.STALL, *LOSES_CLAIMS))
         its = [run for run in runs if run.node == node and run.at < back]
         if its and fault.name in ("crash_broker", "move", "cut_over") and round.plan.broker == "postgresql":
             return False  # The consumer cannot tell these from a failover, so it discards the outcomes of its runs.
@@ -499,7 +498,7 @@ def _repeats_its_publish(round: Round, fault: Fault, event: Event) -> bool:
         return False
     relayed = event.runs[0].at if event.runs else fault.at
     relays = {event.publish.node, *round.plan.relays, *round.plan.consumers}  # a publisher relays its own events
-    return any(fault.at < _settled(round, node, relayed) for node in relays.intersection(fault.nodes))
+    return any(fault.at < settled(round, node, relayed) for node in relays.intersection(fault.nodes))
 
 
 def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
@@ -534,13 +533,13 @@ def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
 
 def _outcome_stored(round: Round, node: str, run: Run) -> float:
     """When this node has certainly stored what follows from the run. A burial waits for ``on_buried``."""
-    settled = _settled(round, node, run.until)
+    reported = settled(round, node, run.until)
     if round.plan.on_buried is None or run.outcome == "done":
-        return settled
-    return _settled(round, node, settled + ON_BURIED_WAIT)
+        return reported
+    return settled(round, node, reported + ON_BURIED_WAIT)
 
 
-def _settled(round: Round, node: str, moment: float, harms: Container[Harm] = tuple(Harm)) -> float:
+def settled(round: Round, node: str, moment: float, harms: Container[Harm] = tuple(Harm)) -> float:
     """When the broker certainly knows what the node did at ``moment``. Faults that hold the node up put that off."""
     deadline = moment + round.plan.margin
     locks_all = "sqlite" in (round.plan.broker, round.plan.database)  # a frozen process may hold the file's lock

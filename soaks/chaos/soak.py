@@ -12,7 +12,7 @@ from soaks.seeds import Seeds
 from testbed.result import Result, progress
 
 from . import checker, faults, report
-from .history import Began, Publish, Removed, Retried, StepBegan, Ticked
+from .history import Began, Held, LimitSet, Publish, Removed, Retried, StepBegan, Ticked
 from .plan import Plan, draw
 from .play import play
 from .stage import Servers, Stage
@@ -83,6 +83,8 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     counts["retries"] += sum(isinstance(each, Retried) for each in records)
     counts["removed"] += sum(each.count for each in records if isinstance(each, Removed))
     counts["complete_erasures"] += sum(isinstance(each, Removed) and each.complete for each in records)
+    counts["holds"] += sum(isinstance(each, Held) for each in records)
+    counts["limit_changes"] += sum(isinstance(each, LimitSet) for each in records)
     counts["ticks"] += sum(isinstance(each, Ticked) for each in records)
     counts["outputs"] += len(records[-1].outputs)
     violations = checker.check(plan, records)

@@ -242,10 +242,11 @@ class Stage(ExitStack):
 
     # The state
 
-    def look(self, request: Literal["", "results", "hasten", "read", "unschedule"] = "") -> State:
+    def look(self, request: Literal["", "results", "hasten", "read", "unschedule", "resume"] = "") -> State:
         """Asks the observer. With ``results``, it also reads the kept results and the checkpoints. With ``hasten``,
         it first makes the delayed events of flows due. With ``read``, it first reads the delayed events. With
-        ``unschedule``, it first deletes the schedules that were set at run time."""
+        ``unschedule``, it first deletes the schedules that were set at run time. With ``resume``, it first
+        resumes the paused keys."""
         assert self._observer.stdin is not None
         print(request, file=self._observer.stdin, flush=True)
         state = msgspec.json.decode(self._answer(), type=State)

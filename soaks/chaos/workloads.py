@@ -29,6 +29,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     limit: int | None = None
     rate: int | None = None  # events a second
     limit_by_key: bool = False
+    total_limit: int | None = None
     unique: bool = False
     keeps_first: bool = False
     debounce: float | None = None
@@ -64,7 +65,8 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
 
     # Probabilities. ``bulks``: that a step begins with a ``queue_json_publish_many``. ``timed``: that an event has
     # time limits of its own. ``hanging``: that it has a short one, and never ends by itself. ``crashing``: that it
-    # ends its executor.
+    # ends its executor. ``holding``: that its first run holds its key or its queue. ``changing``: that a step
+    # changes a limit or a pause.
     bulks: float = 0.0
     transactions: float = 0.0
     delayed: float = 0.0
@@ -74,6 +76,8 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     timed: float = 0.0
     hanging: float = 0.0
     crashing: float = 0.0
+    holding: float = 0.0
+    changing: float = 0.0
 
     # Whether the operator retries dead letters with ``postroom search --retry``, or with ``postroom dead requeue``.
     retries_by_search: bool = False
@@ -88,6 +92,17 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
         return self.queue.startswith("celery.")
 
     @property
+    def has_keys(self) -> bool:
+        return self.limit_by_key or self.fair or self.ordered or self.unique
+
+    @property
+    def changed_settings(self) -> list[str]:
+        """The arguments of ``set_limits`` that a publisher draws from."""
+        if not self.limit_by_key:
+            return ["paused"]
+        return ["paused", "limit", "total_limit"] + ["rate"] * bool(self.rate)
+
+    @property
     def queue_options(self) -> dict[str, Any]:
         """The options of ``Queue``, which ``@job`` takes too."""
         return {
@@ -98,6 +113,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
             "limit": self.limit,
             "rate": self.rate and f"{self.rate}/s",
             "limit_by": "key" if self.limit_by_key else None,
+            "total_limit": self.total_limit,
             "unique_by": "key" if self.unique else None,
             "fair_by": "key" if self.fair else None,
             "priorities": self.priorities,
@@ -271,6 +287,17 @@ def vary_keys(workload: Workload, chance: Random) -> None:
     workload.fair = not workload.limit_by_key and chance.random() < 0.6
     workload.priorities = not workload.ordered and chance.random() < 0.5
     workload.keys = max(workload.keys, 3 * workload.fair)
+
+
+def vary_limits(workload: Workload, chance: Random, has_lines: bool) -> None:
+    """Draws holds, and for a broker with lines a total and changes at run time."""
+    if workload.batch_size or workload.bulks:
+        return
+    workload.holding = chance.choice((0, 0, 0.05))
+    if has_lines and workload.limit_by_key:
+        workload.total_limit = chance.choice((None, 2, 3))
+    if has_lines and workload.has_keys:
+        workload.changing = chance.choice((0, 0.4))
 
 
 def add_removals(workload: Workload) -> None:

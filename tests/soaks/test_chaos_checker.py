@@ -18,7 +18,9 @@ from soaks.chaos.history import (
     Ended,
     Fault,
     Harm,
+    Held,
     Letter,
+    LimitSet,
     Publish,
     Reached,
     Remove,
@@ -26,6 +28,7 @@ from soaks.chaos.history import (
     Requeue,
     Retried,
     ScheduleSet,
+    SetLimit,
     State,
     StepBegan,
     Ticked,
@@ -81,6 +84,17 @@ class Story:
         self.records.append(Removed(at + 1, str(at), list(found), len(found) if count is None else count, complete))
         return self
 
+    def set_limit(self, at, key, setting, value):
+        self.records += [SetLimit(at, "jobs", key, setting, value), LimitSet(at + 0.01, "jobs", key, setting)]
+        others = [control for control in self.state.controls if control[1:3] != (key, setting)]
+        self.state.controls = others + [("jobs", key, setting, value)] * bool(value)
+        return self
+
+    def hold(self, key, at, seconds):
+        self.publish("holder", key="0")
+        self.records.append(Held(at, str(len(self.records) + 1), "jobs", key, seconds))
+        return self.run("holder", at - 0.5, outcome="postponed").run("holder", at + seconds)
+
     def dead(self, event, reason="it failed", crashes=0):
         self.state.dead.append(Letter(event, reason, 1, crashes))
         return self
@@ -95,6 +109,41 @@ class Story:
         """Returns the broken rules of a round that ends ``idle`` seconds after its last record."""
         self.state.at = idle + max((each.at for each in self.records if each is not self.state), default=0)
         return sorted({violation.rule for violation in check(self.plan, self.records)})
+
+
+class TestLimitsAtRunTime:
+    def two_at_once(self, keys, **workload):
+        story = Story(limit=2, limit_by_key=True, **workload)
+        return story.publish("a", 19, key=keys[0]).publish("b", 19, key=keys[1]).run("a", 20).run("b", 20, node=TWO)
+
+    def test_a_total_counts_all_keys_until_it_is_raised(self):
+        story = self.two_at_once("01", total_limit=1)
+        assert story.broken() == ["total_limit"]
+        assert story.set_limit(19, None, "total_limit", 2).broken() == []
+
+    @pytest.mark.parametrize(("setting", "rule"), [("limit", "limit"), ("paused", "pause")])
+    def test_a_change_binds_its_key_after_the_margin(self, setting, rule):
+        assert self.two_at_once("00").set_limit(10, "0", setting, 1).broken() == [rule]
+        assert self.two_at_once("00").set_limit(19, "0", setting, 1).broken() == []
+        assert self.two_at_once("00").set_limit(10, "1", setting, 1).broken() == []
+
+    @pytest.mark.parametrize(("harm", "broken"), [(Harm.DISCONNECT, ["control_lost"]), (Harm.REWIND, [])])
+    def test_only_a_rewind_may_lose_a_control(self, harm, broken):
+        story = Story().set_limit(10, "0", "limit", 3).fault(harm, 9, 11)
+        story.state.controls.clear()
+        assert story.broken() == broken
+
+    def test_a_hold_binds_its_key_until_a_resume(self):
+        assert self.two_at_once("11").hold("0", 1, 30).broken() == []
+        story = self.two_at_once("10").hold("0", 1, 30)
+        assert story.broken() == ["hold"]
+        assert story.set_limit(15, "0", "paused", None).broken() == []
+
+    @pytest.mark.parametrize(("key", "broken"), [("0", []), (None, ["hold"])])
+    def test_a_crash_of_postgresql_may_lose_only_the_hold_of_a_key(self, key, broken):
+        story = self.two_at_once("00").hold(key, 1, 30)
+        story.records.append(Fault(10, 11, "crash_broker", Harm.DISCONNECT, story.plan.nodes))
+        assert story.broken() == broken
 
 
 class TestRecorded:

@@ -18,6 +18,7 @@ from testbed.apps.record import folder
 
 from . import workers  # noqa: F401 - event_status must know which workers keep results
 from .commands import CommandFailedError, dead_letters, search, search_for
+from .controls import resume_keys, stored_controls
 from .database import database
 from .flows import FLOWS
 from .queues import PLAN, WORKLOADS
@@ -52,6 +53,8 @@ def look_again_and_again(request: str = "") -> State:
         try:
             if request == "hasten":
                 hasten()
+            if request == "resume":
+                resume_keys()
             if request == "unschedule":
                 streams.delete_schedules()
             for queue in WORKLOADS if request == "read" else ():
@@ -106,6 +109,7 @@ def look(results: bool) -> State:
     if results and FLOWS:
         state.checkpoints = checkpoints()
     if results:
+        state.controls = list(stored_controls())
         store, offset = store_of(broker()), time.time() - time.monotonic()
         state.recorded = {}
         for attempt in store.find(queues=list(WORKLOADS), limit=10**7):

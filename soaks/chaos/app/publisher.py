@@ -40,6 +40,7 @@ from soaks.chaos.history import (
 from soaks.chaos.programs import FLOW_QUEUES, FlowLoad, Operation, draw_program
 from soaks.chaos.workloads import Workload
 
+from .controls import change_a_limit
 from .database import database
 from .flows import NOTIFICATION, Program
 from .queues import PLAN, QUEUES, Job, node
@@ -59,6 +60,7 @@ LONG_LIMITS = ({"timeout": 120.0}, {"hard_timeout": 120.0}, {"timeout": 120.0, "
 SHORT_LIMITS = ({"timeout": 1.0}, {"timeout": 1.0}, {"hard_timeout": 1.0}, {"timeout": 1.0, "hard_timeout": 1.5})
 MOST_HANGING = 3
 MOST_CRASHING = 4
+MOST_HOLDING = 3
 HAS_ASYNC_SESSIONS = PLAN.framework == "async-sqlalchemy"
 
 Send = Callable[[str], None]
@@ -69,6 +71,7 @@ runner = asyncio.Runner()
 """It has one event loop for all steps, which it creates when it is first used."""
 bulks = itertools.count()
 hung = itertools.count()
+held = itertools.count()
 crashed = itertools.count()
 requeues: dict[bool, list[subprocess.Popen[bytes]]] = {False: [], True: []}
 """The processes that have requeued events, and those that have requeued flows."""
@@ -124,6 +127,8 @@ def step(workload: Workload) -> None:
         requeue(workload.queue)
     if workload.removals and chance.random() < 0.3:
         remove(workload.queue)
+    if workload.changing and node() == PLAN.publishers[0] and chance.random() < workload.changing:
+        change_a_limit(workload, chance)
 
 
 def await_result(job: Any, event: str, is_async: bool) -> None:
@@ -324,6 +329,9 @@ def draw_event(workload: Workload, event: str, transaction: bool) -> tuple[Job, 
         limits = chance.choice(SHORT_LIMITS)
         job.work, job.stubborn = 3600.0, "hard_timeout" in limits
     job.crashes = bool(workload.crashing) and chance.random() < workload.crashing and next(crashed) < MOST_CRASHING
+    if workload.holding and chance.random() < workload.holding and next(held) < MOST_HOLDING:
+        job.hold = chance.choice((0.5, PLAN.margin + 2))
+        job.holds_queue = chance.random() < 0.3
     options = {"delay": delay, "urgent": urgent, **limits}
     facts = {"transaction": transaction, "hangs": hangs, "has_order": True, "customer": job.customer}
     write(Publish(time.monotonic(), event, node(), workload.queue, job.key, **facts, **options))

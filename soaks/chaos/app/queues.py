@@ -18,7 +18,8 @@ PLAN = msgspec.json.decode((folder() / plan.FILE).read_bytes(), type=plan.Plan)
 class Job(Struct):
     """It takes ``work`` seconds. Until it is requeued, ``failures`` attempts fail, or it ``buries`` itself. If it is
     ``stubborn``, it ignores its soft time limit. If it ``crashes``, it ends its executor each time. The operator
-    searches for its ``order``, and removes the events of a ``customer``."""
+    searches for its ``order``, and removes the events of a ``customer``. Its first run may ``hold`` its key, or
+    its queue, for so many seconds."""
 
     key: str
     work: float
@@ -28,6 +29,8 @@ class Job(Struct):
     order: str = ""
     customer: str = ""
     crashes: bool = False
+    hold: float = 0.0
+    holds_queue: bool = False
 
 
 def node() -> str:

@@ -15,6 +15,7 @@ from postroom import (
     Bury,
     Event,
     Queue,
+    Retry,
     Tick,
     TimeLimitReached,
     Worker,
@@ -25,7 +26,7 @@ from postroom import (
     lifespan,
     on_buried,
 )
-from soaks.chaos.history import CRASH, Alive, Began, Fault, Harm, Ticked, Trouble, result_of, write
+from soaks.chaos.history import CRASH, Alive, Began, Fault, Harm, Held, Ticked, Trouble, result_of, write
 from soaks.chaos.plan import SCHEDULED
 from soaks.chaos.workloads import PlannedError, Workload
 from testbed.apps.record import folder
@@ -128,6 +129,8 @@ class BatchWork(BatchWorker[Job]):
 
 def fail_as_planned(job: Job, began: Began) -> str:
     """Returns the event's id if this attempt is to succeed."""
+    if job.hold:
+        hold_once(job, began)
     if not repaired(began.event).exists():
         if job.crashes and count_crash(began.event) <= MOST_CRASHES:
             write(Alive(now := time.monotonic(), began.run))
@@ -138,6 +141,17 @@ def fail_as_planned(job: Job, began: Began) -> str:
         if began.attempt <= job.failures:
             raise PlannedError(f"attempt {began.attempt}")
     return began.event
+
+
+def hold_once(job: Job, began: Began) -> None:
+    marker = folder() / f"held-{began.event}"
+    if marker.exists():
+        return
+    marker.touch()
+    queue = current_event().queue
+    key = job.key if WORKLOADS[queue].has_keys and not job.holds_queue else None
+    write(Held(time.monotonic(), began.run, queue, key, job.hold))
+    raise Retry(after=job.hold, hold="queue" if job.holds_queue else True)
 
 
 def count_crash(event: str) -> int:
