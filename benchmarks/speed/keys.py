@@ -32,7 +32,7 @@ LEVEL = 0.8  # of a rate, for what must not be slower
 WARM_UP, WINDOW = 0.7, 2.0
 PAIRS = 5  # of runs with empty jobs, whose rate follows the machine's changing speed
 MAX_NEIGHBOUR_WAIT = 20.0
-ROWS = dict.fromkeys(("rates", "neighbour", "cost"))
+ROWS = dict.fromkeys(("rates", "neighbour", "cost", "limits"))
 
 _ROW_WRITES = """
 SELECT sum(n_tup_ins + n_tup_upd + n_tup_del) FROM pg_stat_user_tables
@@ -49,6 +49,8 @@ def run(broker: str, short: bool = False, row: str | None = None) -> Result:
         result.at_most("neighbour_seconds", _neighbour_wait(broker, backlog), 1.0)
     if row in (None, "cost"):
         _compare_costs(result, broker, backlog)
+    if row in (None, "limits") and broker != "rabbitmq":
+        _compare_own_limits(result, broker, short)
     return result
 
 
@@ -64,6 +66,11 @@ class Site:
         command = [sys.executable, "-m", APP, str(count), str(keys), str(seconds), prefix]
         environment = self.here.environment(POSTROOM_PUBLISH_TIMEOUT="60", **self._variables)
         return float(subprocess.check_output(command, cwd=ROOT, env=environment))
+
+    def set_limits(self, tenants: int) -> None:
+        """Gives so many tenants a limit of their own."""
+        command = [sys.executable, "-m", APP + "_limits", str(tenants)]
+        subprocess.run(command, cwd=ROOT, env=self.here.environment(**self._variables), check=True)
 
     def consumer(self) -> "subprocess.Popen[bytes]":
         return self.here.consumer(APP, **self._variables)
@@ -153,6 +160,45 @@ def _compare_costs(result: Result, broker: str, backlog: int) -> None:
     if broker == "postgresql":
         for name, keys in (("one_key", 1), ("many_keys", 1500)):
             result.at_most(f"row_writes_{name}", _row_writes(keys), 5.0)
+
+
+def _compare_own_limits(result: Result, broker: str, short: bool) -> None:
+    """Compares the cost of a start when 100 tenants have limits of their own, and when 100,000 have. The backlog
+    has the same length. With ``many``, each of its jobs has another tenant, so that no start finds its limit cached.
+    With ``many_idle``, the same 100 tenants have jobs as with ``few``."""
+    many = 5000 if short else 100_000
+    sizes = {"few": (100, 100), "many_idle": (many, 100), "many": (many, many)}
+    costs = {name: _start_cost(broker, limited, busy, backlog=many) for name, (limited, busy) in sizes.items()}
+    for name, (limited, busy) in sizes.items():
+        figures = {"tenants_with_limits": limited, "tenants_with_jobs": busy, "cpu_ms": round(costs[name], 3)}
+        result.note(**{f"limits, {name}": figures})
+    for name in ("many_idle", "many"):
+        result.at_most(f"limits_{name}_to_few", costs[name] / costs["few"], 1.5)
+
+
+def _start_cost(broker: str, limited: int, busy: int, backlog: int) -> float:
+    """Returns the milliseconds of CPU time that the consumer and the database spend on each job of 10 ms."""
+    with scene(broker) as here:
+        site = Site(here, TENANTS)
+        site.set_limits(limited)
+        site.enqueue(backlog, busy, 0.01)
+        consumer = site.file_backlog()
+        site.rate()
+        pids = [consumer.pid, *_session_backends(here)]
+        cpu, jobs = sum(map(processes.cpu, pids)), len(site.starts())
+        time.sleep(3 * WINDOW)
+        return 1000 * (sum(map(processes.cpu, pids)) - cpu) / (len(site.starts()) - jobs)
+
+
+def _session_backends(here: Scene) -> list[int]:
+    """Returns the processes of PostgreSQL that serve consumers."""
+    if here.server is None:
+        return []
+    import psycopg
+
+    with psycopg.connect(here.url) as connection:
+        rows = connection.execute("SELECT pid FROM pg_stat_activity WHERE starts_with(application_name, 'postroom:')")
+        return [pid for (pid,) in rows]
 
 
 def _row_writes(keys: int, count: int = 3000) -> float:
