@@ -14,7 +14,9 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.policy.controls import decode_controls
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.states import EventState
 from postroom.base.wire.stream import Entry
 from postroom.brokers.interface.inspection import Browsed
@@ -105,6 +107,9 @@ class SimulatedBroker(MemoryBroker):
         return result
 
     def put(self, name: str, messages: Any, delay: float) -> None:
+        if name == CONTROLS:
+            self.controls.change(decode_controls(messages))
+            return
         super().put(name, messages, delay)
         for waiting in self._readers.pop(name, ()):
             if not waiting.get_loop().is_closed():
