@@ -31,7 +31,7 @@ To publish
 To use the broker
     ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``,
     and its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of``
-    returns the history.
+    returns the history. ``closure_of`` finds the pause or hold for which an event waits.
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
     publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
@@ -108,6 +108,7 @@ __all__ = [
     "await_on_loop",
     "broker",
     "cancel_event",
+    "closure_of",
     "content_of_stored",
     "current",
     "current_attempt",
@@ -155,6 +156,7 @@ if TYPE_CHECKING:
     from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
     from postroom.brokers.interface.publishing import Refused
     from postroom.brokers.interface.storage import ResultsTable
+    from postroom.brokers.lines.closures import closure_of
     from postroom.brokers.questions import Cancelling
     from postroom.brokers.transactions import Transactions
     from postroom.brokers.typed_stream import Record, Stream
@@ -211,6 +213,7 @@ else:
         __name__,
         {
             ".core.executor.waker": ("Waker", "start_waker"),
+            ".brokers.lines.closures": ("closure_of",),
             ".core.history.store": ("store_of",),
             ".brokers.typed_stream": (
                 "Record",

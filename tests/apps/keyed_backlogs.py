@@ -24,3 +24,14 @@ def ordered(key: int) -> None:
 
 @job(unique_by="key", debounce=600)
 def debounced(key: int) -> None: ...
+
+
+@job(limit=2, limit_by="key", concurrency=4)
+def per_tenant(key: int) -> None:
+    if key == 429:
+        raise Retry("daily quota", after=86400, hold=True)
+    time.sleep(1)
+
+
+@job(limit=2, limit_by="key", total_rate="6/h")
+def shared_quota(key: int) -> None: ...

@@ -101,7 +101,13 @@ class MemoryBroker(Broker):
         self._now: Callable[[], float] = time.time
         self.ahead = 0.0  # seconds by which ``clock`` is ahead of ``_now``
         self.results = self._results = InMemory()
-        self.controls = MemoryControls(self.lock, lambda queue: self.queue(queue).lines.rows, self.wake)
+        self.controls = MemoryControls(
+            self.lock,
+            lambda queue: self.queue(queue).lines.rows,
+            self.wake,
+            clock=lambda: self.clock(),
+            closed_until=lambda queue: self.queue(queue).closed_until(self.clock()),
+        )
         self.__dict__ = _shared.setdefault(url, self.__dict__)
 
     def queue(self, name: str) -> Queue:

@@ -41,11 +41,15 @@ class MemoryControls(ControlStore):
         lock: AbstractContextManager[object],
         lines: Callable[[str], Mapping[str, Row]],
         wake: Callable[[], None],
+        clock: Callable[[], float],
+        closed_until: Callable[[str], float],
     ) -> None:
         self.stored: defaultdict[str, StoredControls] = defaultdict(StoredControls)
         self._lock = lock
         self._lines = lines
         self._wake = wake
+        self._clock = clock
+        self._closed_until = closed_until
 
     def change(self, controls: Sequence[Control]) -> None:
         with self._lock:
@@ -73,6 +77,13 @@ class MemoryControls(ControlStore):
     def queues(self) -> list[str]:
         with self._lock:
             return sorted(queue for queue, controls in self.stored.items() if controls.rows)
+
+    def now(self) -> float:
+        return self._clock()
+
+    def queue_closed_until(self, queue: str) -> float:
+        with self._lock:
+            return self._closed_until(queue)
 
     def line_row(self, queue: str, name: str) -> bytes | None:
         with self._lock:

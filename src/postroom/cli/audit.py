@@ -3,7 +3,8 @@
 Entries are kept for 400 days, and on RabbitMQ for 7, but may be deleted much later. If a change cannot be recorded,
 it is still made, and a warning says so.
 
-Each JSON object has ``id``, ``at``, ``who``, ``via``, ``host``, ``action``, ``queue``, ``what`` and ``reason``.
+Each JSON object has ``id``, ``at``, ``who``, ``via``, ``host``, ``action``, ``queue``, ``what``, ``reason`` and
+``key``.
 """
 
 import sys
@@ -11,7 +12,7 @@ from typing import Any
 
 from postroom.base.formatting import moment, span
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.events.audit import audit_entries, audit_retention
+from postroom.operate.events.audit import AuditEntry, audit_entries, audit_retention
 
 from .app_and_broker import broker_for
 from .input import positive
@@ -38,10 +39,14 @@ def run(args: Any) -> None:
             show(json_line(entry))
     else:
         rows = [
-            [moment(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", each.what, each.reason))]
+            [moment(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", _what(each), each.reason))]
             for each in entries
         ]
         shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
         show(shown or f"no change is recorded in the last {span(audit_retention(broker))}")
     if args.n is None and len(latest) > count:
         show("there are older changes; -n N shows more", file=sys.stderr)
+
+
+def _what(entry: AuditEntry) -> str:
+    return f"{entry.what} (key {entry.key})" if entry.key else entry.what

@@ -18,7 +18,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
-from postroom.operate.events.words import state_of, word
+from postroom.operate.events.words import describe_closure, state_of, word
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
@@ -49,6 +49,8 @@ def _fields(story: EventStory) -> dict[str, Any]:
     assert story.children is not None
     return hit_fields(structs.replace(story.now, body=story.body, fields=story.fields)) | {
         "outcome": story.outcome,
+        "blocked_by": story.closure and story.closure.kind,
+        "blocked_for": story.closure and story.closure.seconds,
         "published": story.published,
         "traceback": h.text(story.now.headers, h.TRACEBACK),
         "result": payload_fields(Message(story.id, story.result or b"null", {}, 0.0))["payload"],
@@ -75,6 +77,7 @@ def _page(story: EventStory) -> str:
         "queue": story.queue,
         "name": now.name,
         "state": f"{state_of(now)}, {now.time_label} {moment(now.at)}",
+        "blocked": describe_closure(story.closure),
         "error": first_line(now.error),
         "enqueued": moment(story.published) if story.published else "",
         "enqueued by": " ".join(story.parent).strip(),

@@ -2,7 +2,7 @@
 
 Without Q, queues that the application does not declare may be left behind on RabbitMQ and in Celery's broker.
 
-The checkpoints of flows and the stored results move too. A request becomes a normal job.
+The checkpoints of flows, stored results, pauses and changed limits move too. A request becomes a normal job.
 
 Stop the workers of the other broker first. You can interrupt the command and run it again: no job is lost, and up to
 500 may be duplicated, with the same id.
@@ -69,6 +69,11 @@ def run(args: Any) -> None:
                 what = [f"the steps and results of {counted(moved.results, 'job')}"] if moved.results else []
                 if moved.events or moved.letters:
                     what.append(f"{counted(moved.events, 'job')} and {counted(moved.letters, 'dead letter')}")
+                if moved.controls:
+                    what.append(counted(moved.controls, "run-time setting"))
+                for warning in moved.left_behind:
+                    progress.wipe()
+                    show(f"{safe(moved.queue)}: {warning}", flush=True)
                 for each in what:
                     anything = True
                     record(new, args, "move", moved.queue, f"moved {each} into {moved.queue}")

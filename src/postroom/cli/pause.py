@@ -6,21 +6,29 @@ Running jobs finish, and the pause lasts across restarts. The warning about a fo
 
 from typing import Any
 
+from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import show
 
-from .app_and_broker import broker_for
+from .app_and_broker import broker_for, broker_with_queue
 from .recording import add_reason, record
 from .verbs import typed
 
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("name", metavar="Q", help="the queue, or a group of the application")
+    parser.add_argument("--key", metavar="K", help="only this key of the queue, such as a tenant's id")
     add_reason(parser)
 
 
 def run(args: Any) -> None:
     from postroom.operate.queue_names import require_queues  # --help does without
 
+    from .keys import change_and_record, resume_command
+
+    if args.key is not None:
+        done = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
+        show(f"{done}; to go on: {resume_command(args.name, args.key)}")
+        return
     broker = broker_for(args)
     for queue in require_queues(broker, args.name):
         broker.pause(queue)

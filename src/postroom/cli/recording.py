@@ -10,11 +10,11 @@ def add_reason(parser: Any) -> None:
     parser.add_argument("--reason", metavar="TEXT", default="", help="why you do this, for the audit log")
 
 
-def record(broker: Broker, args: Any, action: str, queue: str, what: str) -> None:
+def record(broker: Broker, args: Any, action: str, queue: str, what: str, *, key: str = "") -> None:
     """Records a change with the command's user and ``--reason``. The other arguments are those of ``AuditEntry``."""
     from postroom.operate.events.audit import Actor, record_change  # --help does without
 
-    record_change(broker, Actor(_user(), "command"), action, queue, what, args.reason)
+    record_change(broker, Actor(_user(), "command"), action, queue, what, args.reason, key=key)
 
 
 def _user() -> str:

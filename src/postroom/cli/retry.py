@@ -26,6 +26,8 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Makes the events due, and returns exit status 1 if any of them is not delayed."""
+    from .keys import show_closures  # --help does without
+
     if args.all == bool(args.ids):
         raise UsageError("which jobs? postroom retry takes ids or --all")
     broker = broker_with_queue(args)
@@ -36,8 +38,11 @@ def run(args: Any) -> int:
                 record(broker, args, "retry", args.name, f"made {id} of {args.name} due")
             return due
 
-        return for_each_id(args, broker, make_due, "is due", "is neither retrying nor scheduled")
+        status = for_each_id(args, broker, make_due, "is due", "is neither retrying nor scheduled")
+        show_closures(broker, args.name)
+        return status
     number = retry_failed_events(broker, args.name)
     record(broker, args, "retry", args.name, f"made {counted(number, 'job')} of {args.name} due")
     show(f"{counted(number, 'job')} of {args.name} {'is' if number == 1 else 'are'} due")
+    show_closures(broker, args.name)
     return 0

@@ -4,6 +4,7 @@ from typing import Any, Final, Literal, cast
 
 from msgspec import structs
 
+from postroom.base.policy.report import BlockedBy
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
@@ -15,7 +16,7 @@ from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState
 from postroom.extend import QueueLike, Route, broker, find_route
 
-from .locate import EventFacts, locate
+from .locate import EventFacts, find_closure, locate
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 """The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
@@ -52,6 +53,9 @@ class EventStatus(ResponseStruct, frozen=True):
         progress: What the job has reported, while it runs. For a flow that waits, how many of its parallel steps
             are done.
         result: What the job has returned, as JSON data, if the queue has ``keep_results``.
+        blocked_by: What keeps the job from starting: ``queue_pause``, ``key_pause``, ``queue_hold``, ``key_hold``, or
+            else None.
+        blocked_for: In how many seconds that hold ends.
         state: An older, partial form of ``phase``: ``delayed``, ``ready``, ``running``, ``waiting``, ``done`` if a
             result is kept, ``dead``, or else ``unknown``.
         outcome: An older, partial form of ``phase``: ``succeeded``, ``failed``, ``cancelled``, ``dropped``, or else
@@ -66,6 +70,8 @@ class EventStatus(ResponseStruct, frozen=True):
     result: Any = None
     outcome: Literal["succeeded", "failed", "cancelled", "dropped"] | None = None
     phase: Phase = "unknown"
+    blocked_by: BlockedBy | None = None
+    blocked_for: float | None = None
 
     def __post_init__(self) -> None:
         if self.outcome is None and self.state in ("done", "dead"):
@@ -115,6 +121,8 @@ def _status(declared: Route[Any], event_id: str) -> EventStatus:
     state = cast("State", facts.state.value)
     outcome: Any = None if facts.outcome is None else facts.outcome.value
     status = EventStatus(state, facts.attempt, error, facts.due, facts.progress, result, outcome)
+    if (closure := find_closure(broker(), queue, event_id, facts)) is not None:
+        status = structs.replace(status, blocked_by=closure.kind, blocked_for=closure.seconds)
     if facts.state is EventState.DELAYED:
         return structs.replace(status, phase=_phase_of_delayed(facts))
     return status

@@ -11,11 +11,13 @@ from contextlib import suppress
 from msgspec import Struct
 
 from postroom.base.policy.overlap import RunState, Unfinished
+from postroom.base.policy.report import Closure
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
+from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState, Outcome
-from postroom.errors import PostroomError
-from postroom.extend import Broker, Browsed, MissingQueue, current, store_of
+from postroom.errors import BrokerError, PostroomError
+from postroom.extend import Broker, Browsed, MissingQueue, closure_of, current, store_of
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
@@ -51,6 +53,24 @@ def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
                 return EventFacts(EventState.READY, is_guess=True)  # It has not ended, so it is probably among them.
         facts = _in_stores(broker, queue, event_id)  # It may have been on its way to a consumer.
     return facts or EventFacts(EventState.UNKNOWN)
+
+
+def find_closure(broker: Broker, queue: str, event_id: str, facts: EventFacts) -> Closure | None:
+    """Returns the pause or hold for which a located event waits, or None. Raises BrokerError."""
+    if facts.state not in (EventState.READY, EventState.DELAYED):
+        return None
+    if broker.controls is None:
+        with suppress(BrokerError):  # This account may be unable to read the queue.
+            return Closure("queue_pause") if broker.figures(queue).paused else None
+        return None
+    found = facts.found or broker.find(queue, event_id)
+    message = None if found is None else found.message
+    assignment = current().registry.assignments.get(queue)
+    closure = closure_of(broker.controls, queue, message, None if assignment is None else assignment.key_rules)
+    if closure is None or closure.seconds is None or closure.seconds >= (facts.due or 0.0):
+        return closure
+    # The hold ends before the event is due. The retry that has asked for a hold may be due just after it.
+    return closure if message is not None and is_retry(message.headers, message.body) else None
 
 
 class RunLookup:

@@ -18,6 +18,8 @@ AS_JSON = {
     "result": None,
     "outcome": None,
     "phase": "running",
+    "blocked_by": None,
+    "blocked_for": None,
 }
 
 

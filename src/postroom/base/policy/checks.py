@@ -63,6 +63,8 @@ class CheckState(enum.StrEnum):
     RETRYING = "retrying"
     DROPPED = "dropped"
     OLD_PAUSE = "old-pause"
+    OLD_KEY_PAUSE = "old-key-pause"
+    UNUSED_LIMITS = "unused-limits"
     SCHEDULE_LATE = "schedule-late"
     SCHEDULE_BROKEN = "schedule-broken"
     FLOWS_WAITING = "flows-waiting"
@@ -295,6 +297,8 @@ def _fine(seen: Seen, seconds: float | None = None) -> Judgement:
 def _starting(seen: Seen, bounds: Bounds, seconds: float) -> Judgement:
     """Judges a backlog whose consumers have finished nothing in their first ``seconds``. It is too early to call the
     queue stuck, but it may have been before a restart, which does not show that it works."""
+    if any(report.limited and seconds < report.limited.interval for report in seen.reports):
+        return Judgement(Level.OK, CheckState.STARTING, seconds)  # Its rate may have allowed no start yet.
     is_doubtful = seconds > UNPROVEN or (seen.oldest or 0.0) > bounds.stuck
     return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, seconds)
 

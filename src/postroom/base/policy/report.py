@@ -80,7 +80,7 @@ class InHand(Struct, frozen=True):
 
 
 class Limited(Struct, frozen=True):
-    """The state of a queue's limits in one consumer."""
+    """The state of a queue's limits in one consumer. Of several limits, it has those that delay the backlog most."""
 
     at_once: int  # the concurrency limit; 0 for none
     interval: float  # seconds from one start to the next
@@ -131,6 +131,16 @@ class KeyWait(StrEnum):
     PAUSE = "pause"
 
 
+BlockedBy = Literal["queue_pause", "key_pause", "queue_hold", "key_hold"]
+
+
+class Closure(Struct, frozen=True):
+    """A pause or a hold that keeps an event from starting. A hold ends in ``seconds``."""
+
+    kind: BlockedBy
+    seconds: float | None = None
+
+
 class BusyKey(Struct, frozen=True):
     """A key with many ``waiting`` events. ``held`` are in consumers. ``reason`` is a ``KeyWait``, possibly of a later
     release, and ``seconds`` is how long it holds, if that is known."""
@@ -165,6 +175,11 @@ class KeyBacklog(Struct, frozen=True):
         """How many wait for another event's retry, for a pause, or for the hold of one of the busiest keys."""
         on_hold = self.paused + sum(key.waiting for key in self.busiest if key.reason == KeyWait.HOLD)
         return min(self.waiting, self.behind_retries + on_hold) if on_hold else self.behind_retries
+
+    @property
+    def open_keys(self) -> list[BusyKey]:
+        """The busiest keys that are neither paused nor held."""
+        return [key for key in self.busiest if key.reason not in (KeyWait.PAUSE, KeyWait.HOLD)]
 
 
 class HistoryProgress(Struct, frozen=True):

@@ -35,6 +35,14 @@ class ControlStore(ABC):
         """Returns the queues that have controls, including restored ones."""
 
     @abstractmethod
+    def now(self) -> float:
+        """Returns the broker's time, by which holds end."""
+
+    @abstractmethod
+    def queue_closed_until(self, queue: str) -> float:
+        """Returns when the whole queue's hold ends, which may have passed. It is infinite for a pause."""
+
+    @abstractmethod
     def line_row(self, queue: str, name: str) -> bytes | None:
         """Returns the state in a row of the queue's lines, if that exists."""
 

@@ -7,7 +7,9 @@ from typing import Final
 from msgspec import msgpack
 
 from postroom.base.policy.controls import Setting
-from postroom.base.policy.key_rules import KeyRules
+from postroom.base.policy.key_rules import QUEUE, KeyRules
+from postroom.base.policy.report import Closure
+from postroom.base.wire.message import Message
 from postroom.brokers.interface.controls import ControlStore
 
 from .rows import HEAD, Head, Line, decode_head
@@ -28,6 +30,26 @@ def closed_until(store: ControlStore, queue: str, rules: KeyRules, key: str) -> 
         return 0.0
     name = rules.key_level + key
     return _closures(store, queue, rules, {name: store.line_row(queue, name)})[key]
+
+
+def closure_of(store: ControlStore, queue: str, message: Message | None, declared: KeyRules | None) -> Closure | None:
+    """Returns the pause or hold of an event's queue or key that ends last, or None if there is none. The ``declared``
+    rules are used if no consumer has stored any."""
+    of_queue, of_key = store.queue_closed_until(queue), 0.0
+    if of_queue == math.inf:
+        return Closure("queue_pause")
+    head = _head(store, queue)
+    rules = declared if head is None else head.rules
+    if rules is not None and message is not None:
+        line = rules.held_line(rules.with_keys(message.headers, message.body))
+        if line != QUEUE:
+            of_key = closed_until(store, queue, rules, line[1:])
+    if of_key == math.inf:
+        return Closure("key_pause")
+    until = max(of_queue, of_key)
+    if not until or (seconds := until - store.now()) <= 0:
+        return None
+    return Closure("key_hold" if of_key > of_queue else "queue_hold", seconds)
 
 
 def held_keys(store: ControlStore, queue: str, now: float) -> dict[str, float]:

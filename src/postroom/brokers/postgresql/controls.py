@@ -1,5 +1,6 @@
 """The limits and pauses that are set at run time, in PostgreSQL."""
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -10,7 +11,11 @@ from postroom.brokers.tables.controls import TableControls, columns_of
 
 from .control_statements import CONTROL_STATEMENTS, request
 from .line_statements import ONE_ROW
+from .schema import NOW
 
+_QUEUE_CLOSURE: Final = """
+SELECT paused, until FROM postroom.queues LEFT JOIN postroom.held_queues ON queue = name WHERE name = $1
+"""
 _TIMED_LINES: Final = """
 SELECT key, state FROM postroom.lines WHERE queue = $1 AND timer IS NOT NULL ORDER BY timer DESC LIMIT $2
 """
@@ -21,6 +26,13 @@ class PostgreSQLControls(TableControls):
 
     def change(self, controls: Sequence[Control]) -> None:
         self._rows(request("$1"), encoded_controls(controls))
+
+    def now(self) -> float:
+        return float(self._rows(f"SELECT {NOW}")[0][0])
+
+    def queue_closed_until(self, queue: str) -> float:
+        rows = self._rows(_QUEUE_CLOSURE, queue)
+        return max((math.inf if is_paused else until or 0.0 for is_paused, until in rows), default=0.0)
 
     def line_row(self, queue: str, name: str) -> bytes | None:
         rows = self._rows(ONE_ROW, queue, name.encode())

@@ -1,5 +1,6 @@
 """The limits and pauses that are set at run time, in SQLite (see ``tables/controls.py``)."""
 
+import math
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
@@ -27,6 +28,7 @@ VALUES (?1, ?2, ?3, ?4, ?5, ?6,
 {ON_CONFLICT}
 """  # noqa: S608
 _EXPIRE: Final = "DELETE FROM controls INDEXED BY controls_restored WHERE value IS NULL AND version < ? AND queue = ?"
+_QUEUE_CLOSURE: Final = "SELECT paused, until FROM queues LEFT JOIN held_queues ON queue = id WHERE name = ?"
 _TIMED_LINES: Final = """
 SELECT key, state FROM lines WHERE queue = (SELECT id FROM queues WHERE name = ?) AND timer IS NOT NULL
 ORDER BY timer DESC LIMIT ?
@@ -52,6 +54,13 @@ class SQLiteControls(TableControls):
             for queue in {control.queue for control in controls}:
                 declare(connection, queue)
                 connection.execute(_EXPIRE, (now - RESTORED_RETENTION, queue))
+
+    def now(self) -> float:
+        return time.time()
+
+    def queue_closed_until(self, queue: str) -> float:
+        rows = self._rows(_QUEUE_CLOSURE, queue)
+        return max((math.inf if is_paused else until or 0.0 for is_paused, until in rows), default=0.0)
 
     def line_row(self, queue: str, name: str) -> bytes | None:
         rows = self._rows(LINE_ROW, queue, escaped_key(name))

@@ -192,6 +192,8 @@ class Status:
         limited = queue.gate.limited(backlog)
         if limited is not None and limited.at_once and limited.most is None:
             slots = min(slots, limited.at_once)
+        elif backlog is not None and backlog.total is not None and backlog.total.at_once:
+            slots = min(slots, backlog.total.at_once)
         report = ConsumerReport(
             consumer=self._name,
             queue=queue.name,

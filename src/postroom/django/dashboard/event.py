@@ -15,7 +15,7 @@ from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.dead import error_group_id
 from postroom.operate.events.search import SearchQuery
 from postroom.operate.events.story import EventStory, event_story
-from postroom.operate.events.words import state_of
+from postroom.operate.events.words import describe_closure, state_of
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
@@ -33,6 +33,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     context: dict[str, Any] = {
         "story": its,
         "now": now,
+        "blocked": describe_closure(its.closure),
         "attempts": _attempt_rows(its, payloads),
         "children": hit_rows(its.children.hits, readable) if its.children else [],
         "more_children": its.children and (its.children.more or its.children.counts.total() > len(its.children.hits)),

@@ -19,6 +19,7 @@ _REASONS: Final[dict[str, str]] = {
     KeyWait.QUEUE_RATE: "the queue's rate",
     KeyWait.RETRY: "a retry or a delay",
     KeyWait.DEBOUNCE: "its debounce",
+    KeyWait.PAUSE: "the end of this key's pause",
     KeyWait.HOLD: "the hold that a job of this key has asked for",
 }
 

@@ -112,9 +112,9 @@ def shown(reason: str, payloads: bool) -> str:
     return first_line(without_details(reason))
 
 
-def record(request: HttpRequest, action: str, queue: str, what: str) -> None:
+def record(request: HttpRequest, action: str, queue: str, what: str, *, key: str = "") -> None:
     """Writes what the user has done to the log and to the audit log, with the form's ``reason``."""
     name = str(request.user.get_username())
     # A warning, because Django logs nothing less by default.
     log.warning("dashboard: %s has %s", safe(name), what)
-    record_change(broker(), Actor(name, "dashboard"), action, queue, what, request.POST.get("reason", ""))
+    record_change(broker(), Actor(name, "dashboard"), action, queue, what, request.POST.get("reason", ""), key=key)

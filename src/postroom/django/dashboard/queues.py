@@ -5,11 +5,12 @@ from typing import Final
 
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
+from django.urls import reverse
 
 from postroom.base.formatting import counted, span
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
-from postroom.errors import PostroomError
+from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker, has_flows
 from postroom.operate.events.cancel import purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
@@ -21,6 +22,7 @@ from .chart import Period, charts, period_of
 from .consumers import consumer_rows, failures_by_consumer, running_events
 from .groups import QueueGroup, activity_of, group_queues
 from .keys import key_rows
+from .limits import change_limits, limits_context
 from .numbers import Links, delayed_note
 from .page import answer, page, record
 from .releases import outcome_numbers, release_rows
@@ -34,9 +36,14 @@ RESUME_TIMEOUT: Final = 2.5
 
 @page("POST")
 def queue(request: HttpRequest, queue: str) -> HttpResponse:
-    """Shows one queue. A POST pauses, resumes or purges it, or stops a running event."""
+    """Shows one queue. A POST pauses, resumes or purges it, changes its limits, or stops a running event."""
     if request.method == "POST":
         return _change(request, queue)
+    return _show(request, queue)
+
+
+def _show(request: HttpRequest, queue: str, refusal: str = "") -> HttpResponse:
+    """``refusal`` says why the limits in the posted form were not changed."""
     snapshot, history, links = watch().snapshot_with(queue), watch().history, Links()
     if snapshot.away:
         raise PostroomError(snapshot.away)
@@ -64,6 +71,9 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         **problem_list(problems, snapshot, request.user),
         "charts": charts(history, queue, period, activity, _backlog(group, history, period)),
         "keys": key_rows(group.parts, request.user),
+        "limits": None if state.error else limits_context(request, watch().broker, queue),
+        "refusal": safe(refusal),
+        "form": request.POST,
         "releases": release_rows(history, queue),
         "by_name": [{"name": name, **outcome_numbers(its)} for name, its in by_name.items()],
         "silenced": snapshot.listing.silenced,
@@ -94,6 +104,8 @@ def _backlog(group: QueueGroup, history: MetricsReader, period: Period) -> list[
 def _change(request: HttpRequest, queue: str) -> HttpResponse:
     broker = watch().broker
     require_queue(broker, queue)
+    if "limits" in request.POST:
+        return _change_limits(request, broker, queue)
     try:
         if "pause" in request.POST:
             broker.pause(queue)
@@ -111,6 +123,19 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
     finally:
         watch().forget(queue)
     return redirect("postroom:queue", queue)
+
+
+def _change_limits(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+    try:
+        change_limits(request, broker, queue)
+    except PostroomError as error:
+        if isinstance(error, BrokerError) or broker.controls is None:
+            raise
+        response = _show(request, queue, refusal=str(error))
+        response.status_code = 400
+        return response
+    watch().forget(queue)
+    return redirect(reverse("postroom:queue", args=[queue], fragment="limits"))
 
 
 def _await_consumers(broker: Broker, queue: str) -> None:

@@ -68,6 +68,8 @@ def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]
     if state in (CheckState.PAUSED, CheckState.OLD_PAUSE):
         resume = Remedy("Resume", reverse("postroom:queue", args=[queue]), post="resume")
         return [link("Show who paused it", "audit"), resume]
+    if state in (CheckState.OLD_KEY_PAUSE, CheckState.UNUSED_LIMITS):
+        return [Remedy("Show limits", reverse("postroom:queue", args=[queue], fragment="limits"))]
     if state in BACKLOGS:
         return [Remedy("Show what waits", reverse("postroom:waiting", args=[queue]))]
     if state is CheckState.FLOWS_WAITING:

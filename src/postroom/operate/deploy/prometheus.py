@@ -28,6 +28,8 @@ _PROBLEMS = {
     CheckState.RETRYING: "a job only ever raises Retry",
     CheckState.OFTEN_FAILING: "a high share of its attempts fails",
     CheckState.OLD_PAUSE: "it has been paused for a long time",
+    CheckState.OLD_KEY_PAUSE: "a key has been paused for a long time",
+    CheckState.UNUSED_LIMITS: "limits that were set at run time have no effect",
     CheckState.SCHEDULE_LATE: "the schedule is late",
     CheckState.SCHEDULE_BROKEN: "the schedule cannot enqueue its jobs",
     CheckState.FLOWS_WAITING: "flows wait far longer than usual",

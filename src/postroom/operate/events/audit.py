@@ -29,7 +29,7 @@ AUDIT_STREAM: Final = "audit" + STREAM_SUFFIX
 TIMEOUT: Final = 5.0
 MAX_TEXT_LENGTH: Final = 500
 
-_TEXTS: Final = ("who", "what", "reason")
+_TEXTS: Final = ("who", "what", "reason", "key")
 
 
 class Actor(Struct, frozen=True):
@@ -42,7 +42,7 @@ class Actor(Struct, frozen=True):
 class AuditEntry(Struct, frozen=True):
     """One change. ``at`` is in seconds since the epoch, and ``host`` ran the command or the dashboard. ``action`` is
     one word, such as ``pause``, and ``what`` completes the sentence "``who`` has …". ``queue`` is empty if the change
-    concerns several queues or none."""
+    concerns several queues or none. ``key`` is the key that was changed, only for those who may see payloads."""
 
     id: str
     at: float
@@ -53,13 +53,18 @@ class AuditEntry(Struct, frozen=True):
     queue: str
     what: str
     reason: str = ""
+    key: str = ""
 
 
-def record_change(broker: Broker, actor: Actor, action: str, queue: str, what: str, reason: str = "") -> None:
+def record_change(
+    broker: Broker, actor: Actor, action: str, queue: str, what: str, reason: str = "", *, key: str = ""
+) -> None:
     """Records a change that has been made. If that fails or takes longer than ``TIMEOUT``, it logs the entry as a
     warning and returns, so that the audit log never stands in the way of a repair."""
     who, what, reason = (safe(text[:MAX_TEXT_LENGTH]) for text in (actor.name, what, reason.strip()))
-    entry = AuditEntry(new_id(), time.time(), who, actor.via, socket.gethostname(), action, queue, what, reason)
+    entry = AuditEntry(
+        new_id(), time.time(), who, actor.via, socket.gethostname(), action, queue, what, reason, safe(key)
+    )
     try:
         in_background(lambda: _store(broker, entry)).result(TIMEOUT)
     except Exception as error:  # noqa: BLE001 - the change is made, whatever happens here

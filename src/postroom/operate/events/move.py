@@ -1,5 +1,6 @@
 """Moves events to another broker, after an application has changed its broker."""
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -11,10 +12,12 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
+from postroom.brokers.lines.closures import held_keys
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.extensions.results.outcomes import kept_for
 from postroom.extensions.results.results import results_beside, results_of
+from postroom.operate.limits import PAGE_SIZE, paused_keys
 from postroom.operate.queue_names import known_queues
 
 JUST_ENDED: Final = 2.0
@@ -28,6 +31,8 @@ class MovedEvents(Struct):
     events: int = 0
     letters: int = 0
     results: int = 0
+    controls: int = 0
+    left_behind: list[str] = []
 
 
 def move_events(
@@ -44,6 +49,7 @@ def move_events(
     if not names:
         raise PostroomError(f"{old.url} cannot list its queues: name them, or the application with --app")
     with_keys = {queue.name for queue in registry.queues() if queue.has_keys}
+    _refuse_lost_pauses(old, new, names)
     total = 0
     for name in names:
         try:
@@ -70,10 +76,39 @@ def move_events(
         new.declare(name, name in with_keys)
         if figures.paused:
             new.pause(name)
+        _copy_controls(old, new, moved)
         old.move_out(name, receive)
         if _wait_for_consumers(old, name, old.figures(name)).ready:  # a reader may have hidden them
             old.move_out(name, receive)
         yield moved
+
+
+def _refuse_lost_pauses(old: Broker, new: Broker, queues: list[str]) -> None:
+    if old.controls is None or new.controls is not None:
+        return
+    for queue in old.controls.queues():
+        if queue in queues and paused_keys(old.controls, queue):
+            raise PostroomError(
+                f"queue {queue!r} has paused keys, whose jobs would start on RabbitMQ: resume these keys first; "
+                f"postroom limits {queue} --broker URL lists them"
+            )
+
+
+def _copy_controls(old: Broker, new: Broker, moved: MovedEvents) -> None:
+    """Copies the limits and pauses that were set at run time. Later changes in ``new`` stay."""
+    if old.controls is None:
+        return
+    queue, now = moved.queue, old.controls.now()
+    if held_keys(old.controls, queue, now) or now < old.controls.queue_closed_until(queue) < math.inf:
+        moved.left_behind.append("its holds are not moved, so the held jobs may start now")
+    after = ("", "")
+    while controls := old.controls.of_queue(queue, PAGE_SIZE, after):
+        if new.controls is None:
+            moved.left_behind.append("RabbitMQ cannot keep its changed limits, so the declared ones apply")
+            return
+        new.controls.change(controls)
+        moved.controls += len(controls)
+        after = controls[-1].key, controls[-1].setting
 
 
 def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:

@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.report import Closure
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import created, may_be_id
 from postroom.base.wire.reserved_names import CELERY_RESULTS
@@ -16,7 +17,7 @@ from postroom.brokers.base import Broker
 from postroom.core.history.attempt import RecordedAttempt, deciding
 from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
-from postroom.extensions.locate import EventFacts, locate
+from postroom.extensions.locate import EventFacts, find_closure, locate
 from postroom.extensions.results.outcomes import stored_outcome
 from postroom.operate.queue_names import known_queues
 
@@ -58,6 +59,7 @@ class EventStory(Struct):
     parent: tuple[str, str] = ("", "")
     children: SearchResult | None = None
     gaps: list[str] = []
+    closure: Closure | None = None
 
 
 def event_story(broker: Broker, queue: str, event: str, seconds: float) -> EventStory:
@@ -69,6 +71,7 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
     deadline = time.monotonic() + seconds
     facts = locate(broker, queue, event)
     story.outcome = facts.outcome
+    story.closure = find_closure(broker, queue, event, facts)
     hits = _unfinished_hits(broker, story, facts, seconds / 4)
     _add_attempts(broker, story, facts, hits)
     if facts.stored is not None:

@@ -3,6 +3,8 @@ have names of their own."""
 
 from typing import TYPE_CHECKING, Final
 
+from postroom.base.formatting import span
+from postroom.base.policy.report import Closure
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.retries import is_retry
@@ -25,6 +27,16 @@ _WORDS: Final = {
 def word(state: str) -> str:
     """Returns the word for the state of an event, a flow or a step, or for the outcome of an attempt."""
     return _WORDS.get(state, state)
+
+
+def describe_closure(closure: Closure | None) -> str:
+    """Says for which pause or hold an event waits, or returns an empty string."""
+    if closure is None:
+        return ""
+    subject = "its key" if closure.kind in ("key_pause", "key_hold") else "its queue"
+    if closure.seconds is None:
+        return f"{subject} is paused"
+    return f"{subject} is held for another {span(closure.seconds)}"
 
 
 def state_of(hit: "SearchHit") -> str:

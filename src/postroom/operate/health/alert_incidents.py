@@ -21,6 +21,7 @@ CONFIRM_SOONER: Final = {
     CheckState.OFTEN_FAILING: 2,
     CheckState.RETRYING: 2,
     CheckState.OLD_PAUSE: 2,
+    CheckState.OLD_KEY_PAUSE: 2,
     CheckState.SCHEDULE_LATE: 2,
     CheckState.FLOWS_WAITING: 2,
     CheckState.MEMORY_GROWS: 2,
@@ -61,6 +62,7 @@ FOUND_IN: Final = {
     "schedules": (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN),
     "flows": (CheckState.FLOWS_WAITING,),
     "delay queues": (CheckState.DELAYS_BLOCKED,),
+    "limits": (CheckState.OLD_KEY_PAUSE, CheckState.UNUSED_LIMITS),
     "audit log": (CheckState.OLD_PAUSE,),
     "outbox": (*_OF_OUTBOXES, CheckState.NO_DATABASE),
 }

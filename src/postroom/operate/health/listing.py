@@ -85,6 +85,11 @@ class ListedQueue(Struct):
         return max([self.figures_or_empty.held_for, *(report.held_for for report in self.reports)])
 
     @property
+    def paused_by_key(self) -> int:
+        """How many events wait because their key is paused."""
+        return _paused_by_key(self.reports)
+
+    @property
     def running(self) -> Running | None:
         """The event that has run for longest."""
         return longest(self.reports)
@@ -240,7 +245,24 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[ConsumerRep
             figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=oldest)
         if figures.delayed is not None and figures.delayed < put_off(reports):
             reports = [_with_fewer_postponed(report, figures.delayed / put_off(reports)) for report in reports]
+        figures = _without_age_of_paused(figures, reports)
     return ListedQueue(queue, figures, reports=reports)
+
+
+def _paused_by_key(reports: list[ConsumerReport]) -> int:
+    return max((report.keys.paused for report in reports if report.keys), default=0)
+
+
+def _without_age_of_paused(figures: Figures, reports: list[ConsumerReport]) -> Figures:
+    """Corrects the age of the oldest event for those of paused keys. No other event has waited since before a
+    consumer last found nothing to start."""
+    paused = _paused_by_key(reports)
+    if not paused or figures.oldest is None:
+        return figures
+    if figures.ready <= paused:
+        return structs.replace(figures, oldest=None)
+    emptied = [report.emptied for report in reports if report.emptied is not None]
+    return structs.replace(figures, oldest=min([figures.oldest, *emptied]))
 
 
 def _with_fewer_postponed(report: ConsumerReport, share: float) -> ConsumerReport:

@@ -38,6 +38,8 @@ REPORTED: Final = {
         CheckState.SLOW,
         CheckState.SCHEDULE_LATE,
         CheckState.FLOWS_WAITING,
+        CheckState.OLD_KEY_PAUSE,
+        CheckState.UNUSED_LIMITS,
     },
     "worker": {
         *_UNREADABLE,

@@ -251,6 +251,30 @@ def test_a_queue_is_paused_resumed_and_purged(root: Client, postroom: Any, caplo
     assert root.get("/queues/queue/ordres/").status_code == 404
 
 
+@job(limit=2, limit_by="tenant")
+def sync_tenant(tenant: str) -> None: ...
+
+
+def test_a_key_is_limited_paused_and_resumed(root, staff, postroom):
+    path, key = "/queues/queue/sync_tenant/", "<b>acme"
+    job_id = sync_tenant.enqueue(key)
+    assert postroom.published("sync_tenant")
+    refused = root.post(path, {"limits": "pause", "key": key, "limit": "0"})
+    assert refused.status_code == 400
+    assert "give a whole number" in refused.content.decode()
+    assert staff.post(path, {"limits": "pause", "key": key}).status_code == 403
+    assert sync_tenant.status(job_id).blocked_by is None
+    root.post(path, {"limits": "pause", "key": key, "limit": "10", "rate": ""})
+    assert "its key is paused" in text(root, f"/queues/event/sync_tenant/?id={job_id}")
+    for address in (path, "/queues/audit/"):
+        assert escape(key) in text(root, address)
+        assert not re.search(f"acme|{key.encode().hex()}", text(staff, address))
+    (listed_key,) = re.findall(r'name="listed_key" value="(\w+)"', text(root, path))
+    root.post(path, {"limits": "resume", "listed_key": listed_key})
+    assert sync_tenant.status(job_id).blocked_by is None
+    assert "10 (declared: 2)" in text(root, path)
+
+
 def test_a_held_queue_says_why_it_waits_and_can_be_resumed(root, postroom):
     broker().queue("orders").held_until = broker().clock() + 600
     watch().forget("orders")

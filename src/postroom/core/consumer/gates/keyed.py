@@ -5,10 +5,8 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Final
 
-from msgspec import structs
-
 from postroom.base.policy import prefetch
-from postroom.base.policy.key_rules import Throttle
+from postroom.base.policy.key_rules import TENANT, Throttle
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited, busiest
 from postroom.base.policy.verdict import Reschedule
 from postroom.base.wire import headers as h
@@ -202,16 +200,11 @@ class KeyedGate(Gate):
         return self._order.by_key().total() < prefetch
 
     def limited(self, backlog: KeyBacklog | None) -> Limited | None:
-        if self._limits is None:
-            return None
-        limited = self._limits.limited(self._queue.waiting)
-        if limited.most is None or backlog is None or not backlog.busiest:
-            return limited
-        return structs.replace(limited, most=max(limited.most, backlog.busiest[0].waiting))
+        return None if self._limits is None else self._limits.limited(self._queue.waiting)
 
     def busiest(self, backlog: KeyBacklog | None) -> KeyShare | None:
-        if backlog is not None and backlog.busiest and backlog.busiest[0].key:
-            return KeyShare(backlog.busiest[0].key, backlog.busiest[0].waiting, backlog.waiting)
+        if backlog is not None and (keys := backlog.open_keys) and keys[0].key:
+            return KeyShare(keys[0].key, keys[0].waiting, max(keys[0].waiting, backlog.waiting - backlog.paused))
         if self._limits is not None:
             return busiest(self._limits.by_key(self._queue.waiting))
         if self._order is not None:
@@ -248,6 +241,23 @@ class BrokerLines(KeyedGate):
             return queue.capacity.least_prefetch + undecided
         ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.capacity.slots))
         return queue.capacity.least_prefetch + ahead + undecided
+
+    def limited(self, backlog: KeyBacklog | None) -> Limited | None:
+        """Returns the limits in force under which the backlog takes longest: the queue's, or those of a busy key."""
+        declared, rules = super().limited(backlog), self._queue.declaration.keys
+        if backlog is None or backlog.total is None or rules is None:
+            return declared
+        candidates = [Limited(backlog.total.at_once, backlog.total.interval, put_off=0, most=None)]
+        is_by_key = declared is not None and declared.most is not None
+        for key in backlog.open_keys:
+            # The keys of order_by and unique_by run one event at a time, which is not reported as a limit.
+            if key.limits is not None and (is_by_key or rules.key_level == TENANT or key.limits.interval):
+                candidates.append(Limited(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting))
+        if declared is not None and is_by_key and not backlog.open_keys:
+            candidates.append(declared)
+        events, mean = max(0, backlog.waiting - backlog.blocked), self._queue.timing.mean or 0.0
+        limits = [limited for limited in candidates if limited.at_once or limited.interval]
+        return max(limits, key=lambda limited: limited.least_time(events, mean), default=None)
 
     def must_announce(self, demand: KeyDemand) -> bool:
         return demand != self.demand

@@ -24,6 +24,7 @@ from . import failures, flows, queues, schedules
 from .alerts import undelivered_alerts
 from .causes import by_cause, worst_first
 from .consequences import without_consequences
+from .controls import of_controls
 from .letters import Letters
 from .past import Past
 from .surroundings import of_surroundings
@@ -135,6 +136,8 @@ class ProblemFinder:
             found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
         with _reading("flows", found):
             found += self._flows.get(lambda: flows.waiting_too_long(self._broker, states))
+        with _reading("limits", found):
+            found += of_controls(self._broker, states)
         pauses: dict[str, AuditEntry] = {}
         with _reading("audit log", found):
             pauses = latest_pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])

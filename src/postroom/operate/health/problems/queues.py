@@ -96,7 +96,8 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
         sample = broker.peek(state.queue, KEY_SAMPLE)
         names = [busiest(Counter(h.name_of(each.headers) for each in sample))] if sample else names
         keys = [report.busiest for report in reports if report.busiest and (report.limited or report.keys)]
-        keys += filter(None, _busiest(sample, fields))
+        if not state.paused_by_key:  # Otherwise the sample may have only events that are no backlog.
+            keys += filter(None, _busiest(sample, fields))
     found = causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
     because, private = [], ""
     if found.flood:
@@ -138,7 +139,7 @@ def _limits(limited: Limited) -> str:
         limits.append(f"{limited.at_once:,} at a time")
     if limited.interval:
         limits.append(f"a start every {span(limited.interval)}")
-    return " and ".join(limits) + ("" if limited.most is None else " for each key")
+    return " and ".join(limits) + ("" if limited.most is None else " for the key that takes longest")
 
 
 def _past_burst(broker: Broker, state: ListedQueue) -> str:

@@ -1,0 +1,50 @@
+"""Changes a key for ``limits``, ``pause`` and ``resume``, and says what still keeps jobs from starting."""
+
+import math
+import shlex
+from collections.abc import Mapping
+from typing import Any, Final
+
+from postroom.base.policy.controls import Setting
+from postroom.base.text.printable import safe, show
+from postroom.brokers.base import Broker
+from postroom.brokers.lines.closures import held_keys
+from postroom.operate import limits
+
+from .recording import record
+from .verbs import typed
+
+MAX_NAMED: Final = 5
+
+
+def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object]) -> str:
+    """Changes ``--key`` or else the queue, and returns the lines that say what has changed."""
+    store = limits.require_controls(broker, args.name)
+    key = None if args.key is None else limits.find_key(store, args.name, args.key)
+    changes = limits.change_limits(store, args.name, key, values)
+    for change in changes:
+        record(broker, args, change.action, args.name, change.what, key=key or "")
+    prefix = "" if key is None else f"key {key!r}: "
+    return "\n".join(safe(prefix + change.what) for change in changes)
+
+
+def resume_command(queue: str, key: str) -> str:
+    separator = "=" if key.startswith("-") else " "
+    return safe(typed(f"postroom resume {queue} --key") + separator + shlex.quote(key))
+
+
+def show_closures(broker: Broker, queue: str) -> None:
+    """Names the pauses and holds that remain in a queue, each with the command that ends it."""
+    store = broker.controls
+    if store is None:
+        return
+    now = store.now()
+    if (until := store.queue_closed_until(queue)) > now:
+        state = "paused" if until == math.inf else "held"
+        show(safe(typed(f"the whole queue is still {state}; to go on: postroom resume {queue}")))
+    states = {pause.key: "paused" for pause in limits.paused_keys(store, queue)}
+    states |= dict.fromkeys(held_keys(store, queue, now), "held")
+    for key, state in list(states.items())[:MAX_NAMED]:
+        show(safe(f"key {key!r} is still {state}; to go on: ") + resume_command(queue, key))
+    if len(states) > MAX_NAMED:
+        show(safe(typed(f"more keys are paused or held: postroom limits {queue}")))

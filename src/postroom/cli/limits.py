@@ -1,0 +1,89 @@
+"""Shows a queue's limits and its paused and held keys, or changes a limit without a deploy.
+
+A change applies to all workers within seconds, and lasts until you give ``default``, which restores the declared
+value. It needs SQLite or PostgreSQL.
+"""
+
+from typing import Any
+
+from postroom.base.formatting import moment, span
+from postroom.base.text.printable import json_line, safe, show
+from postroom.operate import limits
+from postroom.operate.limits import KeyLimits, LimitValues, QueueLimits, describe_limit
+
+from .app_and_broker import broker_with_queue
+from .errors import UsageError
+from .input import positive
+from .keys import change_and_record
+from .output import table
+from .recording import add_reason, record
+from .verbs import typed
+
+DEFAULT_COUNT = 50
+
+
+def add_arguments(parser: Any) -> None:
+    parser.add_argument("name", metavar="Q", help="the queue")
+    parser.add_argument("--key", metavar="K", help="show or change only this key, such as a tenant's id")
+    parser.add_argument("--limit", metavar="N", help="how many jobs of the key may run at a time, or default")
+    parser.add_argument("--rate", metavar="R", help="how often a job of the key may start, such as 100/m, or default")
+    parser.add_argument("--total-limit", metavar="N", help="like --limit, for the whole queue")
+    parser.add_argument("--total-rate", metavar="R", help="like --rate, for the whole queue")
+    parser.add_argument(
+        "--remove-unused", action="store_true", help="remove the limits and pauses that no longer fit the declaration"
+    )
+    parser.add_argument(
+        "-n", metavar="N", type=positive, default=DEFAULT_COUNT, help=f"how many keys; {DEFAULT_COUNT} by default"
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    add_reason(parser)
+
+
+def run(args: Any) -> None:
+    values = limits.parse_values(vars(args))
+    if args.remove_unused and (values or args.key is not None):
+        raise UsageError("--remove-unused concerns all keys: give it without a key, a limit or a rate")
+    broker = broker_with_queue(args)
+    store = limits.require_controls(broker, args.name)
+    key = None if args.key is None else limits.find_key(store, args.name, args.key)
+    done = change_and_record(broker, args, values) if values else ""
+    if args.remove_unused:
+        change = limits.remove_unused(store, args.name)
+        record(broker, args, change.action, args.name, change.what)
+        done = change.what
+    found = limits.read_limits(store, args.name, args.n, key)
+    show(json_line(found) if args.json else done or _page(found))
+
+
+def _page(found: QueueLimits) -> str:
+    rows = []
+    if found.declared_total is not None or found.changed_total != LimitValues():
+        rows.append(["the whole queue", *_cells(found.declared_total, found.changed_total), ""])
+    if found.declared_per_key is not None:
+        rows.append([f"each {found.key_fields or 'key'}", *_cells(found.declared_per_key, LimitValues()), ""])
+    rows += [[f"key {key.key!r}", *_cells(found.declared_per_key, key), _state(key)] for key in found.keys]
+    lines = [table(("FOR", "LIMIT", "RATE", "STATE"), rows)]
+    if found.declared_total is None:
+        lines.append(f"no declaration of {safe(found.queue)} with limits or keys is known")
+    if found.has_more_keys:
+        lines.append("there are more keys; -n N shows more, and --key K shows one")
+    if found.has_unused:
+        command = typed(f"postroom limits {safe(found.queue)} --remove-unused")
+        lines.append(f"some settings no longer fit the declaration, and have no effect; to remove them: {command}")
+    return "\n".join(filter(None, lines))
+
+
+def _cells(declared: LimitValues | None, changed: LimitValues) -> list[str]:
+    declared = declared or LimitValues()
+    return [describe_limit(declared.limit, changed.limit), describe_limit(declared.rate, changed.rate)]
+
+
+def _state(key: KeyLimits) -> str:
+    states = []
+    if key.paused_at is not None:
+        states.append(f"paused since {moment(key.paused_at)}")
+    if key.held_for is not None:
+        states.append(f"held for {span(key.held_for)}")
+    if key.unused:
+        states.append(f"unused: {', '.join(key.unused)}")
+    return "; ".join(states)

@@ -1,0 +1,34 @@
+"""``postroom limits``, and ``--key`` of ``pause`` and ``resume``."""
+
+import json
+
+import pytest
+
+APP = """
+from postroom import job
+
+@job(limit=2, limit_by="tenant")
+def sync(tenant: int) -> None: ...
+"""
+
+
+@pytest.mark.medium
+def test_an_operator_limits_and_pauses_a_key(project):
+    (project.folder / "tenants.py").write_text(APP)
+    project.environment["POSTROOM_APP"] = "tenants"
+    if project.broker.startswith("amqp"):
+        assert "pause the whole queue" in project.command("pause", "sync", "--key", "7").err
+        return
+    job_id = project.ok("publish", "sync", '{"tenant": 7}').strip()
+    assert "give a whole number" in project.command("limits", "sync", "--key", "7", "--limit", "0").err
+    project.ok("limits", "sync", "--key", "7", "--limit", "10", "--rate", "100/m")
+    assert "from default (2) to 10 (key 7)" in project.ok("audit")
+    project.ok("pause", "sync", "--key", "7")
+    project.ok("pause", "sync")
+    assert "its queue is paused" in project.ok("job", "sync", job_id)
+    assert "postroom resume sync --key 7" in project.ok("resume", "sync")
+    assert "postroom resume sync --key 7" in project.ok("retry", "sync", "--all")
+    assert "its key is paused" in project.ok("job", "sync", job_id)
+    project.ok("resume", "sync", "--key", "7")
+    (key,) = json.loads(project.ok("limits", "sync", "--key", "7", "--limit", "default", "--json"))["keys"]
+    assert (key["limit"], key["rate"], key["paused_at"]) == (None, "100/m", None)
