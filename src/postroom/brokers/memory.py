@@ -215,13 +215,16 @@ class MemoryBroker(Broker):
     def _figures(self, queue: str) -> Figures:
         with self.lock:
             state = self.queue(queue)
+            now = self.clock()
+            dues = ((event, h.moment(event.message.headers, h.NOT_BEFORE) or 0.0) for event in state.ready)
+            ages = [now - max(event.since, due) for event, due in dues if due <= now]
             return Figures(
-                ready=len(state.ready),
+                ready=len(ages),
                 in_hand=sum(len(session.held[queue]) for session in self.sessions),
-                delayed=len(state.delayed),
+                delayed=len(state.delayed) + len(state.ready) - len(ages),
                 dead=len(state.dead),
                 consumers=sum(session.takes(queue) for session in self.sessions),
-                oldest=max((self.clock() - event.since for event in state.ready), default=None),
+                oldest=max(ages, default=None),
                 paused=state.paused,
                 held_for=max(0.0, state.held_until - self.clock()),
             )

@@ -4,13 +4,17 @@ import time
 
 import pytest
 
+from postroom.base.policy.controls import Setting, new_controls
 from postroom.brokers.base import Broker
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import Site, ids, letters, message, messages
+from tests.brokers.conformance.test_promises_run_time_limits import TWO_EACH
+
+CONTROLS = {Setting.LIMIT: 7, Setting.PAUSED: True}
 
 
 class Estate:
-    """One event in each state, and a pause, of two queues; ``check`` finds them again."""
+    """One event in each state, a pause and controls, of two queues; ``check`` finds them again."""
 
     def __init__(self, site: Site, broker: Broker, queue: str) -> None:
         self.site, self.queue, self.idle = site, queue, queue + ".idle"
@@ -21,6 +25,8 @@ class Estate:
         self.due = time.time() + 2.4
         broker.declare(self.idle)
         broker.pause(self.idle)
+        if broker.controls is not None:
+            broker.controls.change(new_controls(self.idle, TWO_EACH, "a", CONTROLS, time.time()))
         self.consumer = site.mortal()
         first, _ = self.consumer.take(queue, 2)
         assert self.consumer.bury(first, {"reason": "test"})
@@ -30,6 +36,8 @@ class Estate:
         self.site.skip_lease(self.consumer)
         assert broker.figures(self.idle).paused
         assert not broker.figures(self.queue).paused
+        if broker.controls is not None:
+            assert {control.setting: control.value for control in broker.controls.of_queue(self.idle, 9)} == CONTROLS
         eventually(lambda: broker.figures(self.queue).ready >= 3, "the events are ready, with the one that was held")
         consumer = self.site.consumer()
         got = ids(consumer.take(self.queue, 4, prefetch=10))

@@ -167,7 +167,7 @@ class KeyBacklog(Struct, frozen=True):
 
     @property
     def delayed(self) -> int:
-        """How many are not due yet, although the broker counts them as ready."""
+        """How many are not due yet. The broker's figures count only the debounced ones as ready."""
         return self.debounced + self.retrying
 
     @property

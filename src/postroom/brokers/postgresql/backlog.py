@@ -4,6 +4,9 @@ reads must stay."""
 from collections.abc import Sequence
 from typing import Final
 
+from .due_times import DUE, IS_TIMED, IS_UNTIMED, IS_UNTIMED_IN_SHARD
+from .lanes import SUFFIXES
+
 MOST: Final = 100_000
 """Counting stops at this number for each queue and table, so that a long queue does not make the query slow."""
 
@@ -13,11 +16,28 @@ def query(schema: str, queues: Sequence[str]) -> str:
     count. A queue's lanes are its name, and its name followed by ``#``, which sorts just before ``$``."""
     names = ", ".join("'" + queue.replace("'", "''") + "'" for queue in queues)
     lanes = "lane >= queue AND lane < queue || '$'"
+    events = f'SELECT FROM "{schema}".events'
+    suffixes = ",".join(f"#{suffix}" for suffix in SUFFIXES)
     return f"""\
 SELECT coalesce(sum(
-  (SELECT count(*) FROM (
-    SELECT FROM "{schema}".events
-    WHERE {lanes} ORDER BY lane LIMIT {MOST}) e)
+  CASE WHEN (
+    SELECT true FROM "{schema}".events
+    WHERE {lanes} AND {IS_TIMED}
+    ORDER BY lane, {DUE} LIMIT 1)
+  THEN (SELECT count(*) FROM (
+    ({events} WHERE lane = queue AND {IS_UNTIMED} ORDER BY seq)
+    UNION ALL
+    ({events} WHERE {lanes}
+      AND {IS_UNTIMED_IN_SHARD} ORDER BY lane)
+    UNION ALL
+    SELECT FROM unnest(string_to_array(',{suffixes}', ',')) suffix, LATERAL (
+      {events} WHERE lane = queue || suffix AND {IS_TIMED}
+        AND {DUE} <= extract(epoch FROM now())::float8
+      ORDER BY {DUE}) t
+    LIMIT {MOST}) e)
+  ELSE (SELECT count(*) FROM (
+    {events}
+    WHERE {lanes} ORDER BY lane LIMIT {MOST}) e) END
   + (SELECT count(*) FROM (
     SELECT FROM "{schema}".delayed
     WHERE {lanes}

@@ -27,7 +27,7 @@ from .pauses import SET_PAUSED
 from .publish import Publisher
 from .replies import Replies
 from .results import results
-from .schema import DECLARE
+from .schema import DECLARE, NOW
 from .statements import (
     ADD_DEAD,
     APPEND_AGAIN,
@@ -215,7 +215,7 @@ class PostgreSQLBroker(TableBroker):
         return deleted
 
     def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
-        update = "UPDATE postroom.events SET headers = $3 WHERE lane = $1 AND seq = $2"
+        update = f"UPDATE postroom.events SET headers = $3, since = {NOW} WHERE lane = $1 AND seq = $2"  # noqa: S608
         with self._use() as connection:
             rows = [(lane_of(queue, event.headers), number, encoded(event.headers)) for number, event in events]
             return sum(connection.change(update, *row) for row in rows)

@@ -29,6 +29,7 @@ from postroom.errors import BrokerError
 
 from . import cancellations, control_statements
 from .by_id import ID_INDEXES
+from .due_times import DUE_TIME_INDEXES
 from .namespace import lock_number, within
 
 if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module without psycopg
@@ -238,6 +239,7 @@ truncated, the version is lost, and all upgrades run again."""
 ARRIVAL_INDEX: Final = "events_by_arrival"
 OPTIONAL_INDEXES: Final = {
     **ID_INDEXES,
+    **DUE_TIME_INDEXES,
     ARRIVAL_INDEX: "postroom.events (xid) WHERE xid > '1'",  # Only ``poll.ARRIVED`` has this condition.
     "queues_paused": "postroom.queues (name) WHERE paused",
 }

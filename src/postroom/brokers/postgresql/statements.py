@@ -12,11 +12,11 @@ the queue. ``_only`` prevents that.
 
 from typing import Final
 
-from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import EXACT, Statements
 
 from .by_id import with_id
 from .claims import late_events
+from .due_times import DUE, IS_TIMED, IS_UNTIMED, IS_UNTIMED_IN_SHARD, TIMED_INDEX
 from .lanes import LINES, SUFFIXES, URGENT
 from .liveness import IS_DEAD
 from .pauses import is_open
@@ -151,27 +151,79 @@ _NOT_DUE: Final = f"due > (SELECT {NOW})"
 _IN_LANE: Final = f"lane {_only('positions.lane')}"
 _OVERDUE_IN_LANE: Final = f"postroom.delayed WHERE {_IN_LANE} AND {_OVERDUE} ORDER BY lane, due, seq"
 
-# Claims are few, but may have many numbers: then only some of these are looked up.
-_FIGURES: Final = f"""
+_SINCE: Final = "coalesce(since, published)"
+_TIMED: Final = f"postroom.events e WHERE {_IN_LANE} AND {IS_TIMED}"
+_TIMED_AHEAD: Final = f"{_TIMED} AND e.seq + 0 > positions.seq AND e.seq <> ALL (positions.taken)"
+_BY_DUE: Final = f"ORDER BY lane, {DUE}"
+# Until the index exists, this spares the lanes that are consumed without lines a scan.
+_MAY_HAVE_TIMED: Final = f"(positions.seq = 0 OR (SELECT to_regclass('postroom.{TIMED_INDEX}') IS NOT NULL))"
+_FEW_TIMED: Final = 1000
+
+
+def _count_and_since(rows: str) -> str:
+    """Returns SQL for two columns: the number of these events of a lane, and since when the first is ready."""
+    return f"{_count(rows, 'e.lane')} AS n, (SELECT {_SINCE} FROM {rows} ORDER BY seq LIMIT 1) AS since"  # noqa: S608
+
+
+_ALL_AS_READY: Final = f"""
+SELECT queue, 'ready', n, {NOW} - since FROM positions, LATERAL (SELECT {_count_and_since(_AHEAD)}) ahead
+UNION ALL
+SELECT queue, 'timed', 1, NULL FROM positions
+WHERE CASE WHEN {_MAY_HAVE_TIMED} THEN (SELECT true FROM {_TIMED} {_BY_DUE} LIMIT 1) END
+"""  # noqa: S608
+
+# Estimates from 100 places which share of a lane's events is due.
+_DUE_SHARE: Final = f"""(
+SELECT avg(({DUE} <= {NOW})::int)
+FROM (SELECT min(seq) AS first, max(seq) AS last FROM {_AHEAD}) ends, generate_series(0, 99) place, LATERAL (
+    SELECT headers FROM {_AHEAD} AND e.seq >= first + (last - first) * place / 100 ORDER BY seq LIMIT 20) sample)
+"""  # noqa: S608
+
+# The ready events are counted directly, because a difference of two estimates would not be 0 when none is ready.
+_BY_DUE_TIME: Final = f"""
+SELECT queue, figure.* FROM positions, LATERAL (
+    SELECT {_count(_AHEAD, "e.lane")} AS n OFFSET 0
+) total, LATERAL (
+    SELECT {_count_and_since(f"{_AHEAD} AND {IS_UNTIMED}")} WHERE lane = queue
+    UNION ALL
+    SELECT {_count_and_since(f"{_AHEAD} AND {IS_UNTIMED_IN_SHARD}")} WHERE lane <> queue OFFSET 0
+) untimed, LATERAL (
+    SELECT count(*) AS n, min(greatest(since, due)) AS since FROM (
+        SELECT {_SINCE} AS since, {DUE} AS due FROM {_TIMED_AHEAD} AND {DUE} <= (SELECT {NOW}) {_BY_DUE} {_FEW}) _
+) due, LATERAL (
+    SELECT count(*) AS n FROM (SELECT FROM {_TIMED_AHEAD} AND {DUE} > (SELECT {NOW}) {_BY_DUE} LIMIT {_FEW_TIMED}) _
+) later, LATERAL (
+    SELECT greatest(untimed.n + due.n, CASE WHEN due.n = {EXACT} THEN total.n * {_DUE_SHARE} END)::bigint AS n
+    OFFSET 0
+) ready, LATERAL (
+    VALUES ('ready', ready.n, {NOW} - least(untimed.since, due.since)),
+           ('delayed', greatest(later.n, CASE WHEN later.n = {_FEW_TIMED} THEN total.n - ready.n END), NULL)
+) figure
+"""  # noqa: S608
+
+
+def _figures(ahead: str, due: str) -> str:
+    """Returns SQL for the figures. ``ahead`` selects those of the events beyond the positions, and ``due`` is an
+    event's due time. Claims are few, but may have many numbers: then only some of these are looked up."""
+    return f"""
 {_OF_ALL}, claimed AS MATERIALIZED (
     SELECT id, queue, lane, {_FREE} AS free, seqs FROM postroom.claims JOIN positions USING (lane)
 ), step AS MATERIALIZED (
     SELECT 1 + coalesce(sum(cardinality(seqs)), 0) / {EXACT} AS size FROM claimed
 )
-SELECT queue, 'ready', {_count(_AHEAD, "e.lane")}, {NOW} - (
-    SELECT coalesce(since, published) FROM {_AHEAD} ORDER BY seq LIMIT 1)
-FROM positions
+{ahead}
 UNION ALL
 SELECT queue, 'ready', count(*), {NOW} - min(coalesce(since, published))
 FROM positions, LATERAL {late_events("positions.lane", "positions", "*", _FEW)} e
 GROUP BY queue
 UNION ALL
-SELECT queue, CASE WHEN free THEN 'ready' ELSE 'in_hand' END, count(*) * size,
-       CASE WHEN free THEN {NOW} - min(coalesce(since, published)) END
+SELECT queue, field, count(*) * size, CASE WHEN field = 'ready' THEN {NOW} - min(since) END
 FROM step, claimed, LATERAL unnest(seqs) WITH ORDINALITY its (seq, number), LATERAL (
-    SELECT since, published FROM postroom.events e WHERE e.lane = claimed.lane AND e.seq = its.seq OFFSET 0
+    SELECT CASE WHEN NOT free THEN 'in_hand' WHEN {due} > {NOW} THEN 'delayed' ELSE 'ready' END AS field,
+           greatest({_SINCE}, {due}) AS since
+    FROM postroom.events e WHERE e.lane = claimed.lane AND e.seq = its.seq OFFSET 0
 ) e
-WHERE (id + number) % size = 0 GROUP BY queue, free, size
+WHERE (id + number) % size = 0 GROUP BY queue, field, size
 UNION ALL
 SELECT queue, 'ready', {_count_delayed(f"{_IN_LANE} AND {_OVERDUE}")}, {NOW} - (
     SELECT due FROM {_OVERDUE_IN_LANE} LIMIT 1)
@@ -192,6 +244,7 @@ UNION ALL
 SELECT queue, 'held_for', ceil(until - {NOW})::bigint, NULL
 FROM postroom.held_queues WHERE queue = ANY ($1) AND until > {NOW}
 """  # noqa: S608
+
 
 _LANES: Final = f"(SELECT $1::text AS lane UNION ALL SELECT $1::text || '#' || suffix FROM {_SUFFIXES}) wanted"  # noqa: S608
 
@@ -230,7 +283,8 @@ FROM ({_DELAYED_WITH_ID}) d
 
 STATEMENTS: Final = Statements(
     queues=_QUEUES,
-    figures=_FIGURES,
+    figures=_figures(_ALL_AS_READY, due="0"),
+    timed_figures=_figures(_BY_DUE_TIME, due=DUE),
     consumers=f"""
 SELECT name, number FROM unnest($1::text[]) name, LATERAL (
     SELECT count(*) AS number FROM postroom.subscriptions
@@ -320,8 +374,8 @@ ORDER BY due, seq LIMIT $5
     in_place=f"""
 {_OF_ONE}
 SELECT e.seq, {_MESSAGE} FROM positions, LATERAL (
-    SELECT * FROM {_AHEAD} AND strpos(headers, '{NOT_BEFORE}') > 0 OFFSET 0) e
-WHERE (SELECT true FROM postroom.lines WHERE queue = $1 AND timer IS NOT NULL ORDER BY timer DESC LIMIT 1)
+    SELECT *, {DUE} AS due FROM {_TIMED_AHEAD} AND {DUE} > (SELECT {NOW}) {_BY_DUE} LIMIT $2) e
+WHERE {_MAY_HAVE_TIMED} ORDER BY due, e.seq LIMIT $2
 """,  # noqa: S608
     last_dead="SELECT max(seq) FROM postroom.dead",
     next_dead=f"""

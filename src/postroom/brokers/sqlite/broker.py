@@ -29,7 +29,7 @@ from .connection import Handle
 from .controls import SQLiteControls
 from .publish import Publisher
 from .results import results
-from .schema import BLOCKED, DELAYED, READY, declare, queue_id
+from .schema import BLOCKED, DELAYED, NOW, READY, declare, queue_id
 from .statements import (
     APPEND_AGAIN,
     DEAD_SESSIONS,
@@ -224,7 +224,7 @@ class SQLiteBroker(TableBroker):
 
     def _set_headers(self, queue: str, events: Sequence[Stored]) -> int:
         rows = [(encoded(event.headers), number, event.id) for number, event in events]
-        update = f"UPDATE events SET headers = ? WHERE seq = ? AND id = ? AND state = {READY}"  # noqa: S608
+        update = f"UPDATE events SET headers = ?, since = {NOW} WHERE seq = ? AND id = ? AND state = {READY}"  # noqa: S608
         with self._writing() as connection:
             return connection.executemany(update, rows).rowcount
 

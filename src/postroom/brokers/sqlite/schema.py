@@ -15,7 +15,7 @@ was delayed gets its number when it becomes due, behind those that wait. An even
 an earlier one of its key is there, in whatever state; two triggers ensure that, so that no statement can forget it,
 and a claim costs no more however many are blocked. ``due`` is in seconds since the epoch, because
 it must outlive a reboot; in a ready row it tells since when the event has been ready, if not since it was published.
-``since`` is when an event was delayed. If that is in the future, the clock was set back.
+``since`` is when an event was delayed or made due. If that is in the future, the clock was set back.
 
 Urgent events have numbers below 0, in every state, so they come first. ``NEXT_URGENT`` is the place behind them. All
 others get the highest number plus 1 from SQLite. So that this is above 0, the row 0 is always there. It is no event.
@@ -31,6 +31,7 @@ import sys
 from typing import Final
 
 from postroom.base.databases.tables import BROKER_FILE_ID
+from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables import results
 from postroom.brokers.tables.controls import ControlStatements
 from postroom.errors import BrokerError
@@ -43,6 +44,12 @@ NONE: Final = -1
 
 NOW: Final = "(julianday('now') - 2440587.5) * 86400.0"
 """SQL for the current time, in seconds since the epoch."""
+
+_LABEL: Final = f'"{NOT_BEFORE}":'
+IS_TIMED: Final = f"instr(headers, '{_LABEL}') > 0"
+"""SQL for whether an event waits in its line until the time in its header ``NOT_BEFORE``."""
+TIMED_DUE: Final = f"CAST(substr(headers, instr(headers, '{_LABEL}') + {len(_LABEL)}, 24) AS REAL)"
+"""SQL for that time. The index ``timed`` stores both expressions, so they must not change."""
 
 NEXT_URGENT: Final = (
     "(SELECT coalesce((SELECT seq FROM events WHERE seq < 0 ORDER BY seq DESC LIMIT 1), -1 << 62) + 1)"
@@ -98,6 +105,7 @@ CREATE TABLE IF NOT EXISTS events (
     f"CREATE INDEX IF NOT EXISTS delayed_since ON events (since) WHERE state = {DELAYED}",
     f"CREATE INDEX IF NOT EXISTS in_hand ON events (holder) WHERE state = {IN_HAND}",
     f"CREATE INDEX IF NOT EXISTS blocked ON events (queue) WHERE state = {BLOCKED}",
+    f"CREATE INDEX IF NOT EXISTS timed ON events (queue, state, {TIMED_DUE}) WHERE {IS_TIMED}",
     # It has neither the state, which changes, nor the queue, with which a claim might prefer it.
     "CREATE INDEX IF NOT EXISTS events_by_id ON events (id)",
     "CREATE INDEX IF NOT EXISTS of_a_key ON events (queue, key, seq) WHERE key IS NOT NULL",

@@ -5,12 +5,11 @@ early."""
 
 from typing import Final
 
-from postroom.base.wire.headers import NOT_BEFORE
 from postroom.brokers.tables.broker import EXACT, Statements
 
 from .deletion import EXISTING_QUEUES
 from .pauses import IS_OPEN
-from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, NOW, READY
+from .schema import BLOCKED, DELAYED, IN_HAND, IS_TIMED, NEXT_URGENT, NOW, READY, TIMED_DUE
 
 _QUEUE: Final = "(SELECT id FROM queues WHERE name = ?1)"
 _MESSAGE: Final = "id, body, headers, published"
@@ -61,9 +60,9 @@ FROM (SELECT edge, (SELECT max(seq) FROM {rows} AND {numbers}) - edge AS width F
 ) LIMIT 1 OFFSET 0))"""  # noqa: S608
 
 
-def _count_waiting(state: int) -> str:
+def _count_waiting(state: int, more: str = "") -> str:
     """Returns SQL that counts the ready or blocked events. The urgent ones have their own range of numbers."""
-    rows = f"events WHERE state = {state} AND queue = wanted.id"
+    rows = f"events WHERE state = {state} AND queue = wanted.id {more}"
     return f"{_estimate(rows)} + {_estimate(rows, 'seq < 0')}"
 
 
@@ -74,18 +73,48 @@ def _age_of_first(which: str, state: int = READY) -> str:
     ORDER BY seq LIMIT 1)"""  # noqa: S608
 
 
-STATEMENTS: Final = Statements(
-    queues=EXISTING_QUEUES,
-    figures=f"""
+_TIMED: Final = f"events INDEXED BY timed WHERE {IS_TIMED}"
+_ALL_AS_READY: Final = f"""
+SELECT name, 'ready', {_count_waiting(READY)}, {_age_of_first("seq > 0")} FROM wanted
+UNION ALL SELECT name, 'ready', 0, {_age_of_first("seq < 0")} FROM wanted
+UNION ALL SELECT name, 'ready', {_count_waiting(BLOCKED)}, {_age_of_first("seq > 0", BLOCKED)} FROM wanted
+UNION ALL SELECT name, 'timed', 1, NULL FROM wanted WHERE EXISTS (SELECT 1 FROM {_TIMED} AND queue = wanted.id)
+"""  # noqa: S608
+
+
+def _by_due_time(state: int) -> str:
+    """Returns SQL for the figures of the ready or blocked events, of which some are timed. It counts in indexes, and
+    passes the rows of timed events only if others wait too."""
+    its = f"state = {state} AND queue = wanted.id"
+    due = f"{_TIMED} AND {its} AND {TIMED_DUE} <= {NOW}"
+    untimed = f"({IS_TIMED}) IS NOT 1"
+    with_number_of_untimed = f"""(
+    SELECT id, name, CASE WHEN {_count_waiting(state)} > 2 * timed + {EXACT}
+        THEN {_count_waiting(state, f"AND {untimed}")} ELSE {_count(state)} - timed END AS number
+    FROM (SELECT id, name, (SELECT count(*) FROM {_TIMED} AND {its}) AS timed FROM wanted LIMIT -1 OFFSET 0) wanted
+    LIMIT -1 OFFSET 0) wanted"""  # noqa: S608
+    return f"""
+SELECT name, 'ready', number, CASE WHEN number > 0 THEN max(
+    coalesce({_age_of_first(f"seq > 0 AND {untimed}", state)}, 0),
+    coalesce({_age_of_first(f"seq < 0 AND {untimed}", state)}, 0)) END
+FROM {with_number_of_untimed}
+UNION ALL SELECT name, 'ready', (SELECT count(*) FROM {due}), {NOW} - (SELECT min(ready_at) FROM (
+    SELECT max({TIMED_DUE}, coalesce(since, published)) AS ready_at FROM {due} ORDER BY {TIMED_DUE} LIMIT {EXACT}))
+FROM wanted
+UNION ALL SELECT name, 'delayed', (SELECT count(*) FROM {_TIMED} AND {its} AND {TIMED_DUE} > {NOW}), NULL FROM wanted
+"""  # noqa: S608
+
+
+def _figures(waiting: str) -> str:
+    """Returns SQL for the figures. ``waiting`` selects those of the ready and blocked events."""
+    return f"""
 WITH wanted AS (SELECT * FROM queues WHERE name IN (SELECT value FROM json_each(?1))),
 places AS (SELECT value AS place FROM json_each('{list(range(100))}')),
 held AS (
     SELECT queue, holder IN {_DEAD_SESSIONS} AS free, count(*) AS number, min(coalesce(due, published)) AS since
     FROM events WHERE state = {IN_HAND} GROUP BY 1, 2
 )
-SELECT name, 'ready', {_count_waiting(READY)}, {_age_of_first("seq > 0")} FROM wanted
-UNION ALL SELECT name, 'ready', 0, {_age_of_first("seq < 0")} FROM wanted
-UNION ALL SELECT name, 'ready', {_count_waiting(BLOCKED)}, {_age_of_first("seq > 0", BLOCKED)} FROM wanted
+{waiting}
 UNION ALL SELECT name, 'ready', {_count(DELAYED, f"AND due <= {NOW}")}, {NOW} - (
     SELECT min(due) FROM events WHERE state = {DELAYED} AND queue = wanted.id AND due <= {NOW})
 FROM wanted
@@ -98,7 +127,13 @@ FROM wanted JOIN subscriptions ON queue = wanted.id WHERE hold NOT IN {_DEAD_SES
 UNION ALL SELECT name, 'paused', paused, NULL FROM wanted
 UNION ALL SELECT name, 'held_for', until - {NOW} + 1, NULL
 FROM wanted JOIN held_queues ON queue = wanted.id WHERE until > {NOW}
-""",  # noqa: S608
+"""  # noqa: S608
+
+
+STATEMENTS: Final = Statements(
+    queues=EXISTING_QUEUES,
+    figures=_figures(_ALL_AS_READY),
+    timed_figures=_figures(f"{_by_due_time(READY)} UNION ALL {_by_due_time(BLOCKED)}"),
     consumers=f"""
 SELECT name, count(*) FROM queues JOIN subscriptions ON queue = queues.id
 WHERE name IN (SELECT value FROM json_each(?1)) AND hold NOT IN {_DEAD_SESSIONS} GROUP BY name
@@ -147,8 +182,8 @@ WHERE state = {DELAYED} AND queue = {_QUEUE} AND (due, seq) > (coalesce(?2, {NOW
 ORDER BY due, seq LIMIT ?5
 """,  # noqa: S608
     in_place=f"""
-SELECT seq, {_MESSAGE} FROM events WHERE state = {READY} AND instr(headers, '{NOT_BEFORE}') AND queue = (
-    SELECT queue FROM lines WHERE queue = {_QUEUE} AND timer IS NOT NULL LIMIT 1)
+SELECT seq, {_MESSAGE} FROM {_TIMED} AND state = {READY} AND queue = {_QUEUE} AND {TIMED_DUE} > {NOW}
+ORDER BY {TIMED_DUE} LIMIT ?2
 """,  # noqa: S608
     last_dead="SELECT max(seq) FROM dead",
     next_dead=f"""
@@ -167,7 +202,8 @@ SELECT CASE WHEN ? THEN {NEXT_URGENT} END, queue, {READY}, published, id, ?, bod
 """  # noqa: S608
 # Values: headers, number, id
 APPEND_AGAIN: Final = f"""
-UPDATE events SET headers = ?, seq = CASE WHEN seq < 0 THEN {NEXT_URGENT} ELSE (SELECT max(seq) + 1 FROM events) END
+UPDATE events SET headers = ?, since = {NOW},
+    seq = CASE WHEN seq < 0 THEN {NEXT_URGENT} ELSE (SELECT max(seq) + 1 FROM events) END
 WHERE seq = ? AND id = ? AND state = {READY}
 """  # noqa: S608
 LINE_ROW: Final = f"SELECT state FROM lines WHERE queue = {_QUEUE} AND key = ?2"  # noqa: S608

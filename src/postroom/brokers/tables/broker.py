@@ -53,7 +53,9 @@ class Statements(Struct, frozen=True, kw_only=True):
     """() The names of all queues."""
     figures: str
     """(list of queues) Rows of: a queue's name, a field of ``Figures``, a number to add to that field, and the age of
-    the oldest counted event or NULL."""
+    the oldest counted event or NULL. The field ``timed`` marks a queue that has events with ``NOT_BEFORE``."""
+    timed_figures: str
+    """The same for such queues. It costs more, and counts these events as delayed until they are due."""
     consumers: str
     """(queue) How many live sessions subscribe to the queue."""
     delayed: str
@@ -87,8 +89,7 @@ class Statements(Struct, frozen=True, kw_only=True):
     """(queue, due, number, highest number, limit) A page of delayed events after the cursor (due, number), or of
     those not yet due if ``due`` is NULL. Each row has: due time, number, seconds until due, message."""
     in_place: str
-    """(queue) The ready events that have been retried in place, if one of the queue's lines has a timer: number,
-    message."""
+    """(queue, limit) The next events that wait in their lines until they are due: number, message."""
     last_dead: str
     """() The highest number of a dead letter."""
     next_dead: str
@@ -187,11 +188,16 @@ class TableBroker(Broker):
         return [name for (name,) in self._rows(self.statements.queues)]
 
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
-        """Returns the queues' metrics from one snapshot. A missing queue counts as empty. Events that a dead consumer
-        still holds count as ready, because the next consumer gets them."""
+        """Returns each queue's metrics from one snapshot. A missing queue counts as empty. Events that a dead
+        consumer still holds count as ready, because the next consumer gets them."""
         counted = "ready", "in_hand", "delayed", "dead", "consumers", "paused", "held_for"
         found: dict[str, dict[str, Any]] = {queue: dict.fromkeys(counted, 0) | {"oldest": None} for queue in queues}
-        for queue, field, number, age in self._rows(self.statements.figures, list(queues)):
+        rows = self._rows(self.statements.figures, list(queues))
+        timed = {queue for queue, field, _, _ in rows if field == "timed"}
+        if timed:
+            rows = [row for row in rows if row[0] not in timed]
+            rows += self._rows(self.statements.timed_figures, sorted(timed))
+        for queue, field, number, age in rows:
             fields = found[queue]
             fields[field] += int(number)
             if age is not None:
@@ -217,12 +223,12 @@ class TableBroker(Broker):
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         rows = self._rows(self.statements.next_delayed, queue, None, 0, 1 << 62, max(0, limit))
         delayed = [(max(0.0, delay), message(*rest)) for _, _, delay, *rest in rows]
-        in_place = [(due, event) for due, (_, event) in self._retrying_in_place(queue)]
+        in_place = [(due, event) for due, (_, event) in self._retrying_in_place(queue, max(0, limit))]
         return sorted(delayed + in_place, key=itemgetter(0))[: max(0, limit)]
 
-    def _retrying_in_place(self, queue: str) -> list[tuple[float, Stored]]:
+    def _retrying_in_place(self, queue: str, limit: int = 1 << 62) -> list[tuple[float, Stored]]:
         """Returns the events that await a retry in their lines, each with the seconds until it is due."""
-        events = [(number, message(*rest)) for number, *rest in self._rows(self.statements.in_place, queue)]
+        events = [(number, message(*rest)) for number, *rest in self._rows(self.statements.in_place, queue, limit)]
         dues = ((found_ready(stored[1], time.time()).due, stored) for stored in events)
         return [(due, stored) for due, stored in dues if due]
 

@@ -176,7 +176,7 @@ class UntilEmpty:
                 return Unfinished(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
             elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:
                 awaiting_retries = backlog.retrying + backlog.behind_retries
-                if figures.ready <= awaiting_retries:
+                if figures.ready <= backlog.behind_retries:
                     continue
                 if backlog.has_timer and backlog.waiting > awaiting_retries:
                     return Unfinished(f"jobs of {name} wait for a limit or a debounce", work=True)

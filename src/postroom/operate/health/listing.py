@@ -239,8 +239,10 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[ConsumerRep
             figures = structs.replace(figures, rate=sum(report.rate for report in reports))
         if figures.in_hand is None and len(reports) >= figures.consumers:
             figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
-        if not_due := min(figures.ready, max((report.keys.delayed for report in reports if report.keys), default=0)):
-            ready, delayed = figures.ready - not_due, (figures.delayed or 0) + not_due
+        lines = [report.keys for report in reports if report.keys]
+        if any(keys.debounced or keys.behind_retries for keys in lines):  # The broker counts these as ready.
+            debounced = min(figures.ready, max(keys.debounced for keys in lines))
+            ready, delayed = figures.ready - debounced, (figures.delayed or 0) + debounced
             oldest = _oldest_due(figures.oldest, reports) if ready else None
             figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=oldest)
         if figures.delayed is not None and figures.delayed < put_off(reports):
