@@ -14,7 +14,7 @@ from postroom import Queue, Retry, Run, Secret, around_publish, assign_queue, co
 from postroom.core.queues.named_keys import key_text
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
-from postroom.errors import PostroomError
+from postroom.errors import PostroomError, ResultTimeout
 
 KEYED = [
     {"limit": 2, "limit_by": "tenant", "total_rate": "1/h"},
@@ -98,6 +98,13 @@ def test_an_eager_test_runs_the_jobs_when_their_key_is_resumed(postroom):
     assert calls == [2]
     sync.set_limits(key=1, paused=False)
     assert calls == [2, 1]
+
+
+def test_the_result_of_a_paused_job_says_why_it_is_missing(postroom):
+    sync, _ = declare(keep_results=60, **KEYED[0])
+    sync.set_limits(key=1, paused=True)
+    with pytest.raises(ResultTimeout, match="paused"):
+        sync.result(sync.enqueue(1))
 
 
 def test_limits_change_neither_the_order_nor_the_time_of_a_drain(postroom):

@@ -25,7 +25,7 @@ from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomEr
 from postroom.extend import Route, broker, current, find_assignment, owning_queue, running, uncommitted
 
 from .flows.signals import has_flow
-from .locate import EventFacts, in_history, locate
+from .locate import EventFacts, find_closure, in_history, locate
 from .results import outcomes
 from .results.results import results
 from .results.stored_outcome import StoredOutcome
@@ -40,6 +40,12 @@ _STILL: Final = {
     "delayed": "it is not due yet, or waits for its next attempt",
     "running": "it is still running",
     "waiting": "it waits for its steps or for a notification",
+}
+_BLOCKED: Final = {
+    "queue_pause": "its queue is paused; run `postroom resume`",
+    "key_pause": "its key is paused; resume it with set_limits(key=…, paused=False)",
+    "queue_hold": "its queue is on hold, because a job has raised Retry with hold",
+    "key_hold": "its key is on hold, because a job has raised Retry with hold",
 }
 
 
@@ -173,7 +179,10 @@ class ResultWait:
                 f"it ends in {other!r}, another job of the queue {self._queue!r}. If that job has returned the id, "
                 "ask it for the result"
             )
-        return ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(facts)}")
+        with self._lookups:
+            closure = find_closure(broker(), self._queue, self.event_id, facts)
+        reason = _whereabouts(facts) if closure is None else _BLOCKED[closure.kind]
+        return ResultTimeout(f"{self._what} has no result {self._when()}: {reason}")
 
     def _when(self) -> str:
         return "after the test's jobs have run" if self._have_jobs_run else f"after {self._timeout:g} s"
