@@ -8,7 +8,10 @@ from typing import Final
 
 from postroom.brokers.tables.controls import BY_VERSION, COLUMNS, ON_CONFLICT, RESTORED_RETENTION, ControlStatements
 
-CONTROL_STATEMENTS: Final = ControlStatements("postroom.controls", "$", "= ANY ($2::text[])")
+# With ``key = ANY``, a plan that was made for a small table reads all the controls of the queue.
+_OF_KEYS: Final = "SELECT found.* FROM unnest($2::text[]) wanted, LATERAL ({select} AND key = wanted OFFSET 0) found"
+
+CONTROL_STATEMENTS: Final = ControlStatements("postroom.controls", "$", _OF_KEYS)
 
 
 def newest_version(queue: str) -> str:

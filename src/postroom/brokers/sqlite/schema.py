@@ -70,7 +70,9 @@ GENERATION: Final = 1000
 raises the version to the next multiple of this number, and old processes then refuse the file."""
 OLDEST_SQLITE: Final = (3, 26)
 
-CONTROL_STATEMENTS: Final = ControlStatements("controls", "?", "IN (SELECT value FROM json_each(?2))")
+CONTROL_STATEMENTS: Final = ControlStatements(
+    "controls", "?", "{select} AND key IN (SELECT value FROM json_each(?2))"
+)
 
 TABLES: Final = (
     """

@@ -28,12 +28,12 @@ WHERE controls.changed_at <= excluded.changed_at"""
 
 
 class ControlStatements:
-    """The SQL for one kind of database, in which ``mark`` begins a numbered placeholder. ``is_listed`` is the
-    condition that a value is in the list that the second parameter has. The first parameter is the queue."""
+    """The SQL for one kind of database, in which ``mark`` begins a numbered placeholder. ``of_keys`` restricts
+    ``{select}`` to the keys in the second parameter. The first parameter is the queue."""
 
-    def __init__(self, table: str, mark: str, is_listed: str) -> None:
+    def __init__(self, table: str, mark: str, of_keys: str) -> None:
         select = f"SELECT {COLUMNS} FROM {table} WHERE queue = {mark}1"  # noqa: S608
-        self.of_keys = f"{select} AND key {is_listed}"
+        self.of_keys = of_keys.format(select=select)
         self.changed = f"{select} AND version > {mark}2 AND {BY_VERSION} ORDER BY version LIMIT {mark}3"
         self.of_queue = (
             f"{select} AND (key, setting) > ({mark}2, {mark}3) AND value IS NOT NULL"
@@ -66,7 +66,7 @@ class TableControls(ControlStore):
         self._rows = rows
 
     def of_keys(self, queue: str, keys: Collection[str]) -> list[Control]:
-        return controls_in(self._rows(self.statements.of_keys, queue, [stored_key(key) for key in keys]))
+        return controls_in(self._rows(self.statements.of_keys, queue, [stored_key(key) for key in set(keys)]))
 
     def of_queue(self, queue: str, most: int, after: tuple[str, str] = ("", "")) -> list[Control]:
         key, setting = after
