@@ -24,7 +24,7 @@ from postroom.brokers.tables.claims import Lost
 from postroom.brokers.tables.columns import valid
 from postroom.brokers.tables.controls import BY_VERSION, controls_in, stored_key
 
-from . import wake
+from . import liveness, wake
 from .claims import HEADERS, OTHERS, URGENT, claim_numbers, decode_rows, exact
 from .connection import Handle
 from .pauses import IS_OPEN
@@ -180,6 +180,8 @@ class SQLiteLines(LineStore):
             self._protect_numbers(name)
         numbers = [event.number for event in taken]
         deliveries = claim_numbers(self._connection, self.holder, self._queue, self._number, numbers) if taken else []
+        if deliveries:
+            liveness.renew_if_due(self._connection, self.holder)
         return version, {delivery.tag: delivery for delivery in deliveries}
 
     def _replace(self, rows: Sequence[Row], version: int) -> None:

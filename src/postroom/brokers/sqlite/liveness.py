@@ -164,6 +164,12 @@ def delete_files(path: str, session: Registered) -> None:
         Path(f"{path}{CONSUMERS}", session.lock).unlink()
 
 
+def renew_if_due(connection: sqlite3.Connection, session: int) -> None:
+    """Call it in a transaction that claims events. An idle session's lease has expired, so it would seem to hang."""
+    lease = time.monotonic() + LEASE
+    connection.execute("UPDATE holds SET lease = ? WHERE id = ? AND lease < ?", (lease, session, lease - LEASE / 2))
+
+
 def _hangs(connection: sqlite3.Connection, session: int) -> bool:
     """Returns whether a session holds events and its lease has expired."""
     return bool(
