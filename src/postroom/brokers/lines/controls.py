@@ -41,6 +41,10 @@ class LineLimits:
             self.load([name])
         return self._cached.get(name) or self._declared[name[:1]]
 
+    def under(self, rules: KeyRules) -> "LineLimits":
+        """Returns the limits that the same controls give under other rules."""
+        return LineLimits(self._source, rules, self.version)
+
     def load(self, names: Iterable[str]) -> None:
         """Reads the controls of these lines with one query."""
         missing = self.missing(names)

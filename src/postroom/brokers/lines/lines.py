@@ -21,6 +21,7 @@ from postroom.base.wire.message import Headers
 from .controls import LineLimits
 from .events import Arrival, Claimed, EventLookup, Taken
 from .fifos import Fifos
+from .rebuilding import EarlierLines
 from .rows import (
     PAGE_SIZE,
     Deferral,
@@ -38,7 +39,6 @@ from .unique import UniqueKeys, kept_for
 
 START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
 MAX_TIMERS: Final = 500  # that one call of ``wake`` handles
-MAX_KEPT_TIMERS: Final = 1_000_000  # that outlast a change of the rules
 MAX_SKIPPED: Final = 5000  # cancelled events that one call of ``take`` passes
 
 _CURSOR: Final = "c"
@@ -66,7 +66,7 @@ class Lines:
         self._events = EventLookup(source)
         self._unique = UniqueKeys(self._tree, self._events)
         self._checks_existence = False
-        self._levels_with_starts: set[str] = set()  # those whose last starts have outlasted a rebuild
+        self._earlier: EarlierLines | None = None  # only during a rebuild
 
     @property
     def is_new(self) -> bool:
@@ -117,7 +117,7 @@ class Lines:
             if change.setting is Setting.PAUSED and change.value is None:
                 line.held_until = 0.0
             if line.interval and line.next_start > self.now:
-                self._rescale(name, last_start_at=line.next_start - line.interval)
+                self._tree.rescale(name, last_start_at=line.next_start - line.interval)
             self._tree.offer(name)
 
     @property
@@ -132,11 +132,6 @@ class Lines:
         if self.rules.total is None and all(limits == self.rules.limits[name[:1]] for name, limits in lines):
             return None
         return tuple((name, limits) for name, limits in lines if limits != UNLIMITED)
-
-    def _rescale(self, name: str, last_start_at: float) -> None:
-        line = self._tree.line(name)
-        line.interval = self._interval_of(name)
-        line.next_start = last_start_at + line.interval
 
     # Filing
 
@@ -210,8 +205,7 @@ class Lines:
 
     def hold(self, name: str, seconds: float) -> None:
         """Closes the line of a key for at least so many seconds."""
-        line = self._tree.line(name)
-        line.held_until = max(line.held_until, self.now + seconds)
+        self._tree.hold(name, self.now + seconds)
 
     @property
     def is_startable(self) -> bool:
@@ -364,6 +358,7 @@ class Lines:
     ) -> int:
         """Makes a session the holder of an event, and returns how often it was delivered in vain."""
         returns = self.head.returns.pop(number, 0)
+        self._tree.require_save()  # A broker claims nothing in a round without rows.
         self.head.holders.add(holder)
         self.held_events(holder)[number] = Held(path, priority, returns, kept)
         return returns
@@ -442,21 +437,8 @@ class Lines:
     def keep_timers_of(self, earlier: "Lines") -> None:
         """Tells new lines when each key has last started an event, and until when it is held, unless the options now
         name another key."""
-        rules = earlier.head.rules
-        same_levels = {level for level in rules.limits if rules.fields_of(level) == self.rules.fields_of(level)}
-        self._levels_with_starts = {level for level in same_levels if rules.limits[level].interval}
-        self.head.controls_version = earlier.head.controls_version  # A key may have been resumed since.
-        names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS) if name[:1] in same_levels]
-        earlier._tree.rows.load(names)
-        self.limits.load(names)
-        for name in (QUEUE, *names):
-            before = earlier._tree.line(name)
-            line = self._tree.line(name)
-            line.held_until = before.held_until
-            interval = before.interval or rules.limits[name[:1]].interval
-            if interval and self._interval_of(name):
-                self._rescale(name, last_start_at=before.next_start - interval)
-                line.last_start = before.last_start
+        self._earlier = EarlierLines(self._source, earlier._tree, self._tree)
+        self._earlier.copy_timers()
 
     def inherit(self, claims: Iterable[Claimed]) -> None:
         """Tells new lines which events are held already."""
@@ -467,13 +449,17 @@ class Lines:
             path = self._attach(self.rules.path_of(claim.headers))
             kept = None
             if (uniqueness := self.rules.uniqueness_of(claim.headers)) is not None:
-                self._tree.line(leaf(path)).kept = kept_for(claim, uniqueness, self.now)
+                line = self._tree.line(leaf(path))
+                line.kept = kept_for(claim, uniqueness, self.now)
                 kept = self._unique.start(claim.number, path)
+                if line.running:  # The earlier options have let several run. The newest of them owns the key.
+                    line.started = kept
             self._adopt(claim, claim.holder, path, h.priority(claim.headers), kept)
             self.head.inherited.add(claim.number)
             for name in (QUEUE, *path):
-                if self._interval_of(name) and name[:1] not in self._levels_with_starts:
-                    self._rescale(name, last_start_at=self.now)  # It may have started just now.
+                if self._interval_of(name) and not (self._earlier and self._earlier.had_rate(name)):
+                    self._tree.rescale(name, last_start_at=self.now)  # It may have started just now.
+        self._earlier = None
 
     def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None) -> None:
         self.head.returns[claim.number] = claim.returns

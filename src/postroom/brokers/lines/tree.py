@@ -87,6 +87,18 @@ class LineTree:
         self.fifos(leaf(path)).append(priority, number)
         self.count(path, 1)
 
+    def hold(self, name: str, until: float) -> None:
+        """Closes the line of a key, unless a deploy has put another key above it: no resume could end that hold."""
+        if name[:1] == self.limits.rules.key_level:
+            line = self.line(name)
+            line.held_until = max(line.held_until, until)
+
+    def rescale(self, name: str, last_start_at: float) -> None:
+        """Makes a line wait for the rate that is now in force."""
+        line = self.line(name)
+        line.interval = self.limits.of(name).interval
+        line.next_start = last_start_at + line.interval
+
     def await_retry(self, name: str, number: int, until: float) -> None:
         self.line(name).retrying = number
         self.defer(name, Deferral.RETRY, until)
@@ -108,6 +120,10 @@ class LineTree:
         line.deferral, line.deferred_until = None, 0.0
 
     # Saving
+
+    def require_save(self) -> None:
+        """Makes the round store its head, even if it ends with the lines that it has begun with."""
+        self._saved_head = b""
 
     def changes(self) -> list[Row]:
         """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
