@@ -1,6 +1,6 @@
 """A reference model of the keyed options: which jobs may start, and which are merged away. It knows nothing of lines.
 
-A *scope* is what a limit, a rate or a hold applies to: the queue, one tenant, or one ordering or unique key.
+A *scope* is what a limit, a rate, a pause or a hold applies to: the queue, one tenant, or one ordering or unique key.
 """
 
 import math
@@ -23,12 +23,26 @@ class Options:
     interval: float = 0
     debounce: float = 0
     debounce_max: float = 0
+    total_limit: int = 0
+    total_interval: float = 0
 
     @property
     def kinds(self):
         """The kinds of scopes that the queue has."""
         has_tenants = self.is_fair or self.counted == "tenant"
         return ["queue"] + ["tenant"] * has_tenants + ["key"] * bool(self.key)
+
+    @property
+    def key_kind(self):
+        """The kind of scope to which holds and the controls of keys apply."""
+        return next(kind for kind in ("tenant", "key", "queue") if kind in self.kinds)
+
+    def declared(self, kind):
+        if kind == self.counted:
+            return {"limit": self.limit, "interval": self.interval}
+        if kind == "queue":
+            return {"limit": self.total_limit, "interval": self.total_interval}
+        return {"limit": 1} if kind == "key" else {}
 
     def merges(self, job):
         return self.key in ("latest", "first") and not job.is_awaited
@@ -57,6 +71,16 @@ class Job:
         return QUEUE if kind == "queue" else (kind, getattr(self, kind))
 
 
+@dataclass
+class RateWait:
+    """The time after a start in which its scope starts no other job."""
+
+    job: Job | None
+    since: float
+    interval: float
+    is_optional: bool = False
+
+
 class Model:
     def __init__(self, options, now):
         self.options = options
@@ -68,15 +92,26 @@ class Model:
         self.running = []
         self.duplicates = []  # They are merged away, and a worker must drop them.
         self.replaced_by = {}
-        self.last_starts = {}  # by scope: the job and its time
+        self.rate_waits = {}  # by scope
+        self.controls = {}  # by scope and setting
+        self.unseen_controls = set()  # No worker has seen these changes yet.
         self.holds = {}  # by scope: the end
         self.quiet_at = {}  # by key: the end of its debounce
         self._places = count()
 
     # Which jobs may start
 
-    def obstacle(self, job):
-        """Returns why a waiting job must not start now, or None. The narrowest scope is named first."""
+    def in_force(self, scope, setting, options=None):
+        """Returns a scope's "limit", "interval" or "paused", or 0."""
+        options = options or self.options
+        kind = scope[0]
+        if kind not in options.kinds:
+            return 0
+        control = self.controls.get((scope, setting)) if kind in ("queue", options.key_kind) else None
+        return control or options.declared(kind).get(setting, 0)
+
+    def obstacle(self, job, *, with_optional=True):
+        """Returns why a waiting job does not start now, or None. The narrowest scope is named first."""
         options = self.options
         same_key = [other for other in self.waiting if other.key == job.key]
         if options.key == "order" and any(other.place < job.place for other in same_key):
@@ -85,12 +120,14 @@ class Model:
             return "a delay in its key"
         if self.now < self.quiet_at.get(job.key, 0):
             return "the debounce of its key"
-        limits = {"key": 1, options.counted: options.limit}
         for kind in reversed(options.kinds):
             scope = job.scope(kind)
-            if limits.get(kind) and sum(other.scope(kind) == scope for other in self.running) >= limits[kind]:
+            if self.in_force(scope, "paused"):
+                return f"a pause of its {kind}"
+            if 0 < self.in_force(scope, "limit") <= sum(other.scope(kind) == scope for other in self.running):
                 return f"the limit of its {kind}"
-            if scope in self.last_starts and self.now < self.last_starts[scope][1] + options.interval:
+            wait = self.rate_waits.get(scope)
+            if wait and self.now < wait.since + wait.interval and (with_optional or not wait.is_optional):
                 return f"the rate of its {kind}"
             if self.now < self.holds.get(scope, 0):
                 return f"a hold of its {kind}"
@@ -123,7 +160,8 @@ class Model:
         return self.options.merges(job) and self.now < job.expires
 
     def _rival(self, job):
-        others = self.running + self.waiting if self.options.key == "first" else self.waiting
+        owners = [other for other in self.running if not other.overtaken_by]
+        others = owners + self.waiting if self.options.key == "first" else self.waiting
         return next((other for other in others if other.key == job.key and self._competes(other)), None)
 
     def _debounce(self, job):
@@ -177,12 +215,17 @@ class Model:
                     other.overtaken_by = job
         self.waiting.remove(job)
         self.running.append(job)
-        if self.options.interval:
-            self.last_starts[job.scope(self.options.counted)] = job, self.now
+        for scope in map(job.scope, self.options.kinds):
+            self.rate_waits[scope] = RateWait(job, self.now, self.in_force(scope, "interval"))
 
-    def undo_start(self, job):
-        """The job has not run, so it has used no rate, unless another start has followed."""
-        self.last_starts = {scope: start for scope, start in self.last_starts.items() if start[0] is not job}
+    def undo_start(self, job, *, is_stopping=False):
+        """The job has not run, so it has used no rate, unless another start has followed. If its worker is stopping,
+        another one may release the job first, which cannot know that. The start may then count."""
+        for wait in self.rate_waits.values():
+            if wait.job is job and is_stopping:
+                wait.is_optional = True
+            elif wait.job is job:
+                wait.interval = 0
 
     def remove(self, job):
         """The job has ended, has expired or was cancelled."""
@@ -205,19 +248,42 @@ class Model:
         self.delayed.append(job)
         self.advance(self.now)
 
-    def hold(self, job, seconds, options):
-        kind = next(kind for kind in ("tenant", "key", "queue") if kind in options.kinds)
-        scope = job.scope(kind)
-        if kind in self.options.kinds:
+    def hold(self, scope, seconds):
+        if scope[0] in ("queue", self.options.key_kind):
             self.holds[scope] = max(self.holds.get(scope, 0), self.now + seconds)
+
+    # What operators do
+
+    def control(self, scope, setting, value):
+        self.controls[scope, setting] = value
+        self.unseen_controls.add((scope, setting))
+
+    def apply_controls(self):
+        for scope, setting in self.unseen_controls:
+            if setting == "paused" and not self.controls[scope, setting]:
+                self.holds.pop(scope, None)
+        self.unseen_controls.clear()
+        self._rescale(self.options)
+
+    def _rescale(self, options):
+        """A new rate changes only the waits that are still pending."""
+        for scope, wait in self.rate_waits.items():
+            if self.now < wait.since + wait.interval:
+                wait.interval = self.in_force(scope, "interval", options)
 
     def change(self, options):
         """A deploy applies other options to the jobs that wait or run."""
-        if (options.counted, options.interval) != (self.options.counted, self.options.interval):
+        self._rescale(options)
+        for scope in {job.scope(kind) for job in self.running for kind in options.kinds}:
             # Nobody knows when the running jobs have started, so a new rate assumes that it was just now.
-            running = self.running if options.interval else ()
-            self.last_starts = {job.scope(options.counted): (None, self.now) for job in running}
-        self.holds = {scope: end for scope, end in self.holds.items() if scope[0] in options.kinds}
+            if not self.in_force(scope, "interval"):
+                self.rate_waits[scope] = RateWait(None, self.now, self.in_force(scope, "interval", options))
+        self.holds = {scope: end for scope, end in self.holds.items() if scope[0] in ("queue", options.key_kind)}
+        # Of the running jobs of a unique key, the newest owns it.
+        newest = {job.key: job for job in sorted(filter(options.merges, self.running), key=attrgetter("number"))}
+        for job in self.running + self.returned:
+            is_overtaken = job in self.running and options.merges(job) and newest[job.key] is not job
+            job.overtaken_by = newest[job.key] if is_overtaken else None
         self.quiet_at.clear()
         for job in self.running:
             job.since = self.now

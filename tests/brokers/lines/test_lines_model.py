@@ -7,6 +7,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -20,12 +21,18 @@ from postroom.core.runtime import runtime
 from tests import long_runs
 
 from .model import QUEUE, Job, Model, Options
+from .tables import SQLiteTables, postgresql_tables
 
 NAME = "work"
+TENANTS = (10, 11, 12)
 TICK = 2**-20
 """The seconds between two enqueues. Sums of ticks and of quarter seconds are exact."""
 IN_A_ROW = 4
 """The starts that a higher priority gets before a lower one gets one."""
+
+
+def rate_of(interval):
+    return f"{60 / interval:.0f}/m" if interval else None
 
 
 class Loop(asyncio.SelectorEventLoop):
@@ -43,6 +50,11 @@ class Loop(asyncio.SelectorEventLoop):
     def call_soon_threadsafe(self, *args, **options):
         self.wakes += 1
         return self.call_soon(*args, **options)
+
+    def run_in_executor(self, executor, function, *args):
+        future = self.create_future()
+        future.set_result(function(*args))
+        return future
 
     def call_exception_handler(self, context):
         raise context["exception"]
@@ -72,6 +84,12 @@ class Worker:
 
     def on_hold(self, queue, seconds):
         """All its jobs are running, so it has none to give back."""
+
+    def on_recall(self, queue, which):
+        """The same holds here."""
+
+    def on_disconnect(self, why):
+        raise AssertionError(f"a healthy worker has lost its jobs: {why}")
 
     def on_resume(self, queue):
         pass
@@ -127,10 +145,11 @@ class Turns:
 class History:
     """Random options, and random steps that it applies both to the broker and to the model."""
 
-    def __init__(self, seed, loop, broker, options=None):
+    def __init__(self, seed, loop, broker, options=None, tables=None):
         chance = self.chance = Random(seed)
         self.loop = loop
         self.broker = broker
+        self.tables = tables
         self.key = chance.choice((None, "order", "latest", "latest", "first", "first"))
         self.is_shared = chance.random() < 0.3 and options is None
         self.interval = chance.choice((1, 2))
@@ -152,6 +171,7 @@ class History:
         # Each history leaves some steps and traits out, so that the others meet more often.
         self.steps = [self.enqueue, self.finish, self.wait] * 4 + [self.burst, self.retry, self.add_worker]
         self.steps += [step for step in rare_steps if chance.random() < 0.6]
+        self.steps += [self.set_limit, self.set_limit, self.pause] * (chance.random() < 0.6)
         self.traits = [trait for trait in traits if chance.random() < 0.6]
 
     def draw_options(self, key):
@@ -164,7 +184,8 @@ class History:
             limit = 2
         is_fair = counted != "tenant" and chance.random() < 0.5
         debounce = chance.choice((0, 0, 2)) if is_unique else 0
-        return Options(key, is_fair, counted, limit, interval, debounce, 3 * debounce)
+        totals = () if counted == "queue" else (chance.choice((0, 0, 2)), chance.choice((0, 0, 0.5, 1)))
+        return Options(key, is_fair, counted, limit, interval, debounce, 3 * debounce, *totals)
 
     def declare(self):
         options = self.model.options
@@ -174,7 +195,9 @@ class History:
             "fair_by": "tenant" if options.is_fair else None,
             "limit_by": "tenant" if options.counted == "tenant" else None,
             "limit": options.limit or None,
-            "rate": f"{60 // options.interval}/m" if options.interval else None,
+            "rate": rate_of(options.interval),
+            "total_limit": options.total_limit or None,
+            "total_rate": rate_of(options.total_interval),
         }
         of_job = {"unique_by": "key", "keep": options.key} if options.key in ("latest", "first") else {}
         if options.debounce:
@@ -206,6 +229,10 @@ class History:
             self.check()
         self.add_worker()
         self.check()
+        for scope, setting in list(self.model.controls):
+            if setting == "paused" and scope[0] == self.model.options.key_kind:
+                self.control(scope, "paused", value=False)
+                self.check()
         for _ in range(1000):
             if not self.unfinished:
                 break
@@ -226,12 +253,16 @@ class History:
         allows."""
         model = self.model
         is_served = any(not worker.is_stopping for worker in self.workers)
+        if is_served:
+            model.apply_controls()
         while True:
             if self.workers:
                 model.merge_returned()
             is_key_owned = model.options.key == "first" and any(map(model.options.merges, model.running))
             if is_served or is_key_owned:
                 model.merge_arrived()
+            if self.tables:
+                self.tables.poll()
             self.loop.run_until_idle()
             if not self.deliveries:
                 break
@@ -261,7 +292,7 @@ class History:
     def start(self, worker, job, delivery):
         model = self.model
         assert job in model.waiting, "a job started that is merged away, delayed or running"
-        assert model.obstacle(job) is None, f"a job started despite {model.obstacle(job)}"
+        assert model.obstacle(job, with_optional=False) is None, f"a job started despite {model.obstacle(job)}"
         assert worker.has_free_slot
         if self.turns:
             self.turns.check_priorities(model, job)
@@ -292,7 +323,11 @@ class History:
         headers = h.rescheduled(delivery.message.headers)
         if worker.rules.retries_in_place(headers):
             headers[h.NOT_BEFORE] = time.time() + delay
-        assert self.loop.run_until_complete(worker.session.reschedule(delivery, headers, delay))
+        rescheduling = self.loop.create_task(worker.session.reschedule(delivery, headers, delay))
+        if self.tables:
+            self.loop.run_until_idle()
+            self.tables.run_commands()
+        assert self.loop.run_until_complete(rescheduling)
         self.model.retry(job, delay, worker.options)
 
     def choose_running(self, *verb):
@@ -312,9 +347,8 @@ class History:
         self.enqueue_with(self.chance.randrange(5), is_awaited, **options)
 
     def enqueue_with(self, key, is_awaited=False, **options):
-        self.loop.now += TICK
-        self.model.advance(time.time())
-        job = Job(len(self.jobs), tenant=key % 3, key=key, due=time.time(), is_awaited=is_awaited)
+        self.advance(TICK)
+        job = Job(len(self.jobs), tenant=TENANTS[key % 3], key=key, due=time.time(), is_awaited=is_awaited)
         job.due += options.get("delay", 0)
         job.priority = options.get("priority", 0)
         job.expires = time.time() + options.get("expires", job.expires)
@@ -352,8 +386,13 @@ class History:
             self.enqueue()
 
     def wait(self, seconds=None):
-        self.loop.now += seconds or self.chance.choice((0.25, 0.5, 1, 1, 3))
+        self.advance(seconds or self.chance.choice((0.25, 0.5, 1, 1, 3)))
         self.note("wait")
+
+    def advance(self, seconds):
+        self.loop.now += seconds
+        if self.tables:
+            self.tables.set_clock()
         self.model.advance(time.time())
 
     def finish(self):
@@ -375,9 +414,10 @@ class History:
         is_returned = self.chance.random() < 0.5
         for worker, job in self.choose_running("unstarted,", "give back" if is_returned else "finish"):
             delivery = worker.running.pop(job)
-            if not worker.is_stopping:  # Otherwise another worker may release the job first, and refund nothing.
-                delivery.is_unstarted = True
-                self.model.undo_start(job)
+            delivery.is_unstarted = True
+            self.model.undo_start(job, is_stopping=worker.is_stopping)
+            if worker.is_stopping:  # Whose turn it is now depends on the refund.
+                self.turns = None
             if is_returned:
                 worker.session.give_back([delivery])
                 self.model.give_back(job)
@@ -386,9 +426,39 @@ class History:
 
     def hold(self):
         seconds = self.chance.choice((1, 5))
-        for worker, job in self.choose_running("hold for", seconds):
-            worker.session.hold(worker.running[job], seconds)
-            self.model.hold(job, seconds, worker.options)
+        whole_queue = self.chance.random() < 0.25
+        for worker, job in self.choose_running("hold the queue for" if whole_queue else "hold for", seconds):
+            worker.session.hold(worker.running[job], seconds, whole_queue=whole_queue)
+            self.model.hold(QUEUE if whole_queue else job.scope(worker.options.key_kind), seconds)
+
+    def set_limit(self):
+        scope = self.draw_key_scope()
+        if self.chance.random() < 0.3 or (scope[0] == "key" and self.key == "order"):
+            scope = QUEUE
+        if self.chance.random() < 0.5:
+            self.control(scope, "limit", self.chance.choice((None, 1, 2, 3)))
+        else:
+            self.control(scope, "interval", self.chance.choice((None, 0.5, 1, 4)))
+
+    def pause(self):
+        """Pauses or resumes a key."""
+        if (scope := self.draw_key_scope()) != QUEUE:
+            self.control(scope, "paused", self.chance.random() < 0.4)
+
+    def draw_key_scope(self):
+        key = self.chance.randrange(5)
+        return Job(0, TENANTS[key % 3], key, due=0).scope(self.model.options.key_kind)
+
+    def control(self, scope, setting, value):
+        self.note("set", scope, setting, value)
+        name, argument = ("rate", rate_of(value)) if setting == "interval" else (setting, value)
+        if scope == QUEUE:
+            self.work.set_limits(**{f"total_{name}": argument})
+        else:
+            self.work.set_limits(key=scope[1], **{name: argument})
+        self.model.control(scope, setting, value)
+        if self.workers and all(worker.is_stopping for worker in self.workers):
+            self.add_worker()  # Nothing says when a stopping worker sees the change.
 
     def cancel(self):
         model = self.model
@@ -427,8 +497,15 @@ class History:
         if self.workers:
             worker = self.chance.choice(self.workers)
             self.note("kill", [job.number for job in worker.running])
-            worker.session.crash()
+            self.crash(worker)
             self.lose(worker)
+
+    def crash(self, worker):
+        """A real broker notices a crash only after a while, so there the worker exits with its jobs unfinished."""
+        if self.tables:
+            self.loop.run_until_complete(worker.session.close())
+        else:
+            worker.session.crash()
 
     def lose(self, worker):
         self.workers.remove(worker)
@@ -437,11 +514,6 @@ class History:
 
     def deploy(self):
         options = self.draw_options(self.chance.choice((self.key, self.key, None)))
-        keys = [job.key for job in self.model.running if options.merges(job)]
-        if options.key == "first" and len(set(keys)) < len(keys):  # Nothing says which of them would own the key.
-            return
-        if self.hold in self.steps and (options.counted == "key") != (self.model.options.counted == "key"):
-            return  # A unique key has another name if it counts the limits, and so would lose its hold.
         self.deploy_with(options)
 
     def deploy_with(self, options, slots=None):
@@ -450,23 +522,28 @@ class History:
         for worker in self.workers:
             worker.session.unsubscribe(NAME)
             worker.is_stopping = True
-        if options != self.model.options:
+        if replace(options, total_limit=0, total_interval=0) == self.model.options:
+            self.model.options = options  # A first total only joins the other options, and counts from now.
+        elif options != self.model.options:
             self.model.change(options)
         self.declare()
         self.add_worker(slots)
 
 
 @contextmanager
-def new_history(seed=0, options=None):
+def new_history(seed=0, options=None, tables=None):
     """Returns a history with a clock, a runtime and a broker of its own. An error gets its log."""
     with closing(Loop()) as loop, pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(time, "time", loop.wall_time)
         previous = runtime.swap(runtime.current().copy())
         runtime.current().clock = loop.wall_time
-        runtime.override(broker="memory://model")
+        if tables:
+            tables.install(monkeypatch)
+        runtime.override(broker=tables.url if tables else "memory://model")
         broker = runtime.broker()
-        broker.reset()
-        history = History(seed, loop, broker, options)
+        if not tables:
+            broker.reset()
+        history = History(seed, loop, broker, options, tables)
         try:
             yield history
         except Exception as error:
@@ -474,7 +551,8 @@ def new_history(seed=0, options=None):
             raise
         finally:
             for worker in history.workers:
-                worker.session.crash()
+                history.crash(worker)
+            broker.close()
             runtime.swap(previous)
 
 
@@ -490,6 +568,20 @@ def test_generated_histories_agree_with_the_model(seeds):
     for seed in seeds:
         with new_history(seed) as history:
             history.run(history.plan(60))
+
+
+@pytest.mark.parametrize("seeds", batches(1000, long_runs.size(1075, 1300), pytest.mark.slow))
+def test_histories_on_sqlite_agree_with_the_model(seeds, tmp_path):
+    for seed in seeds:
+        with new_history(seed, tables=SQLiteTables(f"sqlite:///{tmp_path}/{seed}.db")) as history:
+            history.run(history.plan(60))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2000, long_runs.size(2020, 2080)))
+def test_a_history_on_postgresql_agrees_with_the_model(seed, postgres_server):
+    with postgresql_tables(postgres_server, f"model_{seed}") as tables, new_history(seed, tables=tables) as history:
+        history.run(history.plan(60))
 
 
 # The model judges these histories too. Random steps seldom lead to them.
@@ -534,6 +626,73 @@ def test_a_deploy_does_not_count_a_running_job_against_the_rate_again():
         history.deploy_with(Options(counted="tenant", limit=3, interval=2))
         history.check()
         assert len(history.model.running) == 2
+
+
+def test_a_deploy_does_not_count_a_running_job_against_a_changed_rate_again():
+    with new_history(options=Options(counted="tenant", limit=1)) as history:
+        history.control(("tenant", TENANTS[0]), "interval", 2)
+        history.add_worker(slots=1)
+        history.enqueue_with(key=0)
+        history.enqueue_with(key=0)
+        history.check()
+        history.wait(3)
+        history.deploy_with(Options(counted="tenant", limit=2))
+        history.check()
+        assert len(history.model.running) == 2
+
+
+def test_a_hold_ends_when_a_deploy_puts_tenants_above_its_key():
+    with new_history(options=Options("order")) as history:
+        history.add_worker(slots=1)
+        history.enqueue_with(key=0)
+        history.check()
+        worker = history.workers[0]
+        worker.session.hold(*worker.running.values(), 60)
+        history.model.hold(("key", 0), 60)
+        history.give_back()
+        history.check()
+        history.deploy_with(Options("order", is_fair=True))
+        history.check()
+        assert len(history.model.running) == 1
+
+
+def test_the_newest_running_job_owns_a_key_that_becomes_unique():
+    with new_history(options=Options()) as history:
+        history.add_worker(slots=2)
+        history.enqueue_with(key=0)
+        history.enqueue_with(key=0)
+        history.check()
+        history.deploy_with(Options("first", counted="key", limit=1))
+        history.check()
+        stopping = history.workers[0]
+        history.end(stopping, *stopping.running.popitem())
+        history.check()
+        history.give_back()
+        history.check()
+        assert not history.unfinished
+
+
+def test_a_worker_on_sqlite_keeps_the_job_that_it_takes_after_a_long_idle_time(tmp_path):
+    tables = SQLiteTables(f"sqlite:///{tmp_path}/broker.db")
+    with new_history(options=Options(limit=1), tables=tables) as history:
+        history.add_worker(slots=1)
+        history.add_worker(slots=1)
+        history.check()
+        tables.ahead += 3600
+        history.enqueue_with(key=0)
+        history.check()
+        assert len(history.model.running) == 1
+
+
+def test_an_expired_job_that_is_given_back_on_sqlite_is_delivered_again(tmp_path):
+    with new_history(options=Options(interval=1), tables=SQLiteTables(f"sqlite:///{tmp_path}/broker.db")) as history:
+        history.add_worker(slots=1)
+        history.enqueue_with(key=0, expires=2)
+        history.check()
+        history.wait(3)
+        history.give_back()
+        history.check()
+        assert not history.unfinished
 
 
 def test_a_delayed_first_job_is_debounced_up_to_the_maximum():
