@@ -166,7 +166,7 @@ def _compare_own_limits(result: Result, broker: str, short: bool) -> None:
     """Compares the cost of a start when 100 tenants have limits of their own, and when 100,000 have. The backlog
     has the same length. With ``many``, each of its jobs has another tenant, so that no start finds its limit cached.
     With ``many_idle``, the same 100 tenants have jobs as with ``few``."""
-    many = 5000 if short else 100_000
+    many = 10_000 if short else 100_000
     sizes = {"few": (100, 100), "many_idle": (many, 100), "many": (many, many)}
     costs = {name: _start_cost(broker, limited, busy, backlog=many) for name, (limited, busy) in sizes.items()}
     for name, (limited, busy) in sizes.items():
