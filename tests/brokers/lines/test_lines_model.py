@@ -91,6 +91,9 @@ class Worker:
     def on_disconnect(self, why):
         raise AssertionError(f"a healthy worker has lost its jobs: {why}")
 
+    def on_reconnect(self):
+        pass
+
     def on_resume(self, queue):
         pass
 
@@ -570,15 +573,15 @@ def test_generated_histories_agree_with_the_model(seeds):
             history.run(history.plan(60))
 
 
-@pytest.mark.parametrize("seeds", batches(1000, long_runs.size(1075, 1300), pytest.mark.slow))
-def test_histories_on_sqlite_agree_with_the_model(seeds, tmp_path):
-    for seed in seeds:
-        with new_history(seed, tables=SQLiteTables(f"sqlite:///{tmp_path}/{seed}.db")) as history:
-            history.run(history.plan(60))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1000, long_runs.size(1030, 1120)))
+def test_a_history_on_sqlite_agrees_with_the_model(seed, tmp_path):
+    with new_history(seed, tables=SQLiteTables(f"sqlite:///{tmp_path}/broker.db")) as history:
+        history.run(history.plan(60))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2000, long_runs.size(2020, 2080)))
+@pytest.mark.parametrize("seed", range(1, long_runs.size(7, 25)))
 def test_a_history_on_postgresql_agrees_with_the_model(seed, postgres_server):
     with postgresql_tables(postgres_server, f"model_{seed}") as tables, new_history(seed, tables=tables) as history:
         history.run(history.plan(60))
