@@ -92,6 +92,7 @@ class Model:
         self.running = []
         self.duplicates = []  # They are merged away, and a worker must drop them.
         self.replaced_by = {}
+        self.raises = 0  # how often a merge has raised the priority at which a key waits
         self.rate_waits = {}  # by scope
         self.controls = {}  # by scope and setting
         self.unseen_controls = set()  # No worker has seen these changes yet.
@@ -179,6 +180,7 @@ class Model:
             return
         older, newer = sorted([job, rival], key=attrgetter("number"))
         kept, dropped = (rival, job) if self.options.key == "first" else (newer, older)
+        self.raises += job.priority > rival.priority
         kept.priority = max(kept.priority, dropped.priority)
         self.waiting.remove(dropped)
         self._replace(dropped, kept)

@@ -110,6 +110,7 @@ class Turns:
         self.since_lower = defaultdict(
             lambda: IN_A_ROW
         )  # by scope: its starts since it last passed a higher priority
+        self.raises_used = 0
         self.passed_by = {}  # by tenant: the others that have started while it could
 
     def check_priorities(self, model, job):
@@ -118,6 +119,11 @@ class Turns:
         own = [other.priority for other in startable if other.scope(kind) == job.scope(kind)]
         self.check_scope(job.scope(kind), own, job.priority)
         if kind == "tenant":
+            is_passed = min(other.priority for other in startable) < min(own)
+            if is_passed and self.withheld[QUEUE] == IN_A_ROW and self.raises_used < model.raises:
+                # A tenant keeps its turn at the priority that its job had before a merge raised it.
+                self.raises_used += 1
+                self.withheld[QUEUE] = -1
             self.check_scope(QUEUE, [other.priority for other in startable], *own)
 
     def check_scope(self, scope, startable, *served):
