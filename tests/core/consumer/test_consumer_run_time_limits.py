@@ -5,7 +5,7 @@ from itertools import accumulate, pairwise
 
 import pytest
 
-from postroom.base.policy.controls import Setting, new_controls
+from postroom.base.policy.controls import Control, Setting, new_controls
 from postroom.brokers.lines.closures import stored_rules
 from tests.core.consumer.simulated import under_worker
 
@@ -108,3 +108,12 @@ def test_a_job_with_a_tenant_can_hold_its_whole_queue(simulated):
     time.sleep(33)
     assert gaps(simulated)[0] == pytest.approx(30, abs=0.5)
     assert sorted(simulated.ns()) == [7, 8]
+
+
+def test_until_empty_runs_the_other_tenants_and_reports_the_pause(simulated):
+    simulated.broker.controls.change([Control("rated", "7", Setting.PAUSED, 1.0, "tenant", time.time())])
+    enqueue(simulated, "rated", [7, 8, 9], seconds=0)
+    worker = simulated.consumer("--queue=rated", "--until-empty", app="tests.apps.tenants")
+    simulated.until(lambda: worker.poll() is not None)
+    assert simulated.ns() == [8, 9]
+    assert "rated has ready jobs of paused keys" in simulated.log()

@@ -41,8 +41,11 @@ BEGIN
         VALUES (change->>0, change->>1, change->>2, (change->>3)::float8, change->>4, (change->>5)::float8,
                 greatest(moment, {newest_version("change->>0")} + 1)){ON_CONFLICT};
     END LOOP;
-    DELETE FROM postroom.controls
-    WHERE value IS NULL AND version < moment - {RESTORED_RETENTION} AND (queue = change->>0) IS TRUE;
+    -- With an older snapshot, the cleanup could fail the commit.
+    IF current_setting('transaction_isolation') = 'read committed' THEN
+        DELETE FROM postroom.controls
+        WHERE value IS NULL AND version < moment - {RESTORED_RETENTION} AND (queue = change->>0) IS TRUE;
+    END IF;
     RETURN NULL;
 END
 $function$"""  # noqa: S608

@@ -175,10 +175,12 @@ class UntilEmpty:
             elif figures.ready and (figures.held_for or self._deliveries.holds.seconds_left(queues[name])):
                 return Unfinished(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
             elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:
-                awaiting_retries = backlog.retrying + backlog.behind_retries
-                if figures.ready <= backlog.behind_retries:
+                if backlog.paused:
+                    problems.append(f"{name} has ready jobs of paused keys; to list the keys: postroom limits {name}")
+                blocked = backlog.behind_retries + backlog.paused
+                if figures.ready <= blocked:
                     continue
-                if backlog.has_timer and backlog.waiting > awaiting_retries:
+                if backlog.has_timer and backlog.waiting > backlog.retrying + blocked:
                     return Unfinished(f"jobs of {name} wait for a limit or a debounce", work=True)
                 ready[name] = figures.ready
             elif figures.ready and not await self._are_behind_retries(queues[name], figures):

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from postroom.base.databases.tables import MissingTables
 from postroom.base.system.threads import in_background
+from postroom.base.wire.reserved_names import CONTROLS
 from postroom.brokers import mounts
 from postroom.core.outbox.database import Waiting
 from postroom.core.relay.sources import Source, sources
@@ -45,6 +46,7 @@ def waiting_by_queue(outboxes: list[OutboxState]) -> dict[str, Waiting]:
         for queue, waiting in outbox.waiting.items():
             total = totals.get(queue, NOTHING_WAITING)
             totals[queue] = Waiting(queue, total.depth + waiting.depth, min(total.since, waiting.since))
+    totals.pop(CONTROLS, None)  # Changes of limits are not jobs.
     return totals
 
 
