@@ -25,6 +25,7 @@ def test_an_operator_limits_and_pauses_a_key(project):
     assert "from default (2) to 10 (key 7)" in project.ok("audit")
     project.ok("pause", "sync", "--key", "7")
     project.ok("pause", "sync")
+    assert project.ok("limits", "sync").splitlines()[1].endswith("paused")
     assert "its queue is paused" in project.ok("job", "sync", job_id)
     assert "postroom resume sync --key 7" in project.ok("resume", "sync")
     assert "postroom resume sync --key 7" in project.ok("retry", "sync", "--all")
@@ -32,3 +33,26 @@ def test_an_operator_limits_and_pauses_a_key(project):
     project.ok("resume", "sync", "--key", "7")
     (key,) = json.loads(project.ok("limits", "sync", "--key", "7", "--limit", "default", "--json"))["keys"]
     assert (key["limit"], key["rate"], key["paused_at"]) == (None, "100/m", None)
+
+
+FLOW = """
+from postroom import Retry, flow
+
+def page(number: int) -> None:
+    raise Retry("quota", after=3600, hold=True)
+
+@flow("imports", limit=2, limit_by="tenant")
+def imports(run, tenant: int) -> None:
+    run.each(page, [1])
+"""
+
+
+@pytest.mark.slow
+def test_the_hold_of_a_step_is_shown_and_ended_on_its_flow(local):
+    (local.folder / "tenants.py").write_text(FLOW)
+    local.environment["POSTROOM_APP"] = "tenants"
+    local.ok("publish", "imports", "7")
+    local.command("worker", "--until-empty")
+    assert "held for" in local.ok("limits", "imports")
+    assert "ended the hold" in local.ok("resume", "imports", "--key", "7")
+    assert "postroom pause imports.steps" in local.ok("pause", "imports")

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import safe, show
+from postroom.base.wire.flow_queues import steps_queue
 from postroom.brokers.base import Broker
-from postroom.brokers.lines.closures import held_keys
+from postroom.core.queues import registry
 from postroom.operate import limits
 
 from .recording import record
@@ -28,6 +29,13 @@ def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object
     return "\n".join(safe(prefix + change.what) for change in changes)
 
 
+def show_steps_apart(queue: str, command: str) -> None:
+    """Says that a command for a flow's whole queue has not covered its parallel steps."""
+    steps = steps_queue(queue)
+    if steps in registry.assignments():
+        show(safe(typed(f"its parallel steps have a queue of their own: postroom {command} {steps}")))
+
+
 def resume_command(queue: str, key: str) -> str:
     separator = "=" if key.startswith("-") else " "
     return safe(typed(f"postroom resume {queue} --key") + separator + shlex.quote(key))
@@ -43,7 +51,7 @@ def show_closures(broker: Broker, queue: str) -> None:
         state = "paused" if until == math.inf else "held"
         show(safe(typed(f"the whole queue is still {state}; to go on: postroom resume {queue}")))
     states = {pause.key: "paused" for pause in limits.paused_keys(store, queue)}
-    states |= dict.fromkeys(held_keys(store, queue, now), "held")
+    states |= dict.fromkeys(limits.holds_of(store, queue), "held")
     for key, state in list(states.items())[:MAX_NAMED]:
         show(safe(f"key {key!r} is still {state}; to go on: ") + resume_command(queue, key))
     if len(states) > MAX_NAMED:

@@ -4,6 +4,7 @@ A change applies to all workers within seconds, and lasts until you give ``defau
 value. It needs SQLite or PostgreSQL.
 """
 
+import math
 from typing import Any
 
 from postroom.base.formatting import moment, span
@@ -14,7 +15,7 @@ from postroom.operate.limits import KeyLimits, LimitValues, QueueLimits, describ
 from .app_and_broker import broker_with_queue
 from .errors import UsageError
 from .input import positive
-from .keys import change_and_record
+from .keys import change_and_record, show_steps_apart
 from .output import table
 from .recording import add_reason, record
 from .verbs import typed
@@ -52,13 +53,17 @@ def run(args: Any) -> None:
         record(broker, args, change.action, args.name, change.what)
         done = change.what
     found = limits.read_limits(store, args.name, args.n, key)
-    show(json_line(found) if args.json else done or _page(found))
+    if args.json:
+        show(json_line(found))
+        return
+    show(done or _page(found, closed_for=store.queue_closed_until(args.name) - store.now()))
+    show_steps_apart(args.name, "limits")
 
 
-def _page(found: QueueLimits) -> str:
+def _page(found: QueueLimits, closed_for: float) -> str:
     rows = []
     if found.declared_total is not None or found.changed_total != LimitValues():
-        rows.append(["the whole queue", *_cells(found.declared_total, found.changed_total), ""])
+        rows.append(["the whole queue", *_cells(found.declared_total, found.changed_total), _queue_state(closed_for)])
     if found.declared_per_key is not None:
         rows.append([f"each {found.key_fields or 'key'}", *_cells(found.declared_per_key, LimitValues()), ""])
     rows += [[f"key {key.key!r}", *_cells(found.declared_per_key, key), _state(key)] for key in found.keys]
@@ -76,6 +81,12 @@ def _page(found: QueueLimits) -> str:
 def _cells(declared: LimitValues | None, changed: LimitValues) -> list[str]:
     declared = declared or LimitValues()
     return [describe_limit(declared.limit, changed.limit), describe_limit(declared.rate, changed.rate)]
+
+
+def _queue_state(closed_for: float) -> str:
+    if closed_for == math.inf:
+        return "paused"
+    return f"held for {span(closed_for)}" if closed_for > 0 else ""
 
 
 def _state(key: KeyLimits) -> str:

@@ -23,7 +23,7 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     from postroom.operate.queue_names import require_queues  # --help does without
 
-    from .keys import change_and_record, resume_command
+    from .keys import change_and_record, resume_command, show_steps_apart
 
     if args.key is not None:
         done = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
@@ -36,3 +36,4 @@ def run(args: Any) -> None:
         if queue != args.name:
             show(f"paused {queue}")
     show(typed(f"{args.name} is paused; to go on: postroom resume {args.name}"))
+    show_steps_apart(args.name, "pause")

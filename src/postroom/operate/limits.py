@@ -120,13 +120,13 @@ def read_limits(store: ControlStore, queue: str, most: int, key: str | None = No
     """Returns a queue's limits, with those of one ``key`` or of at most ``most`` keys. Raises BrokerError."""
     rules, now = rules_of(store, queue), store.now()
     if key is None:
-        holds = held_keys(store, queue, now)
+        holds = holds_of(store, queue)
         changed = store.of_queue(queue, len(Setting) * (most + 1))
         names = [control.key for control in store.pauses(queue, most + 1)]
         names = list(dict.fromkeys([*names, *holds, *(control.key for control in changed if not control.is_total)]))
     else:
         names = [key]
-        holds = {} if rules is None else {key: closed_until(store, queue, rules, key)}
+        holds = {key: _closed_until(store, queue, key)}
     total, keys = LimitValues(), {name: KeyLimits(key=name) for name in names[:most]}
     for name, limits in keys.items():
         if now < holds.get(name, 0.0) < math.inf:
@@ -165,6 +165,15 @@ def paused_keys(store: ControlStore, queue: str) -> list[Control]:
     """Returns up to ``PAGE_SIZE`` pauses that are in force, the oldest first."""
     rules = rules_of(store, queue)
     return [pause for pause in store.pauses(queue, PAGE_SIZE) if not _is_unused(pause, rules)]
+
+
+def holds_of(store: ControlStore, queue: str) -> dict[str, float]:
+    """Returns the held keys of a queue and of its flow's steps, each with the time at which its hold ends."""
+    holds: dict[str, float] = {}
+    for part in _parts(store, queue):
+        for key, until in held_keys(store, part, store.now()).items():
+            holds[key] = max(until, holds.get(key, 0.0))
+    return holds
 
 
 def unused_controls(store: ControlStore, queue: str) -> list[Control]:
@@ -212,9 +221,19 @@ def change_limits(
 
 def _with_steps(store: ControlStore, queue: str, controls: list[Control]) -> list[Control]:
     """Extends the pauses of a flow's keys to its parallel steps, also without the application."""
+    return with_steps(controls) if len(_parts(store, queue)) > 1 else controls
+
+
+def _parts(store: ControlStore, queue: str) -> list[str]:
+    """Returns the queue, and that of its parallel steps if it is a flow with keys."""
     steps = steps_queue(queue)
     has_steps = role_of(steps) is QueueRole.STEPS and (rules_of(store, steps) is not None or steps in store.queues())
-    return with_steps(controls) if has_steps else controls
+    return [queue, steps] if has_steps else [queue]
+
+
+def _closed_until(store: ControlStore, queue: str, key: str) -> float:
+    with_rules = ((part, rules_of(store, part)) for part in _parts(store, queue))
+    return max((closed_until(store, part, rules, key) for part, rules in with_rules if rules), default=0.0)
 
 
 def _as_latest(store: ControlStore, control: Control) -> Control:
@@ -234,7 +253,7 @@ def _describe(store: ControlStore, rules: KeyRules | None, old: Control | None, 
         return LimitChange("pause_key", f"paused {subject}")
     if old_value is not None:
         return LimitChange("resume_key", f"resumed {subject}")
-    if rules is not None and closed_until(store, new.queue, rules, new.key) > store.now():
+    if _closed_until(store, new.queue, new.key) > store.now():
         return LimitChange("resume_key", f"ended the hold of {subject}")
     return LimitChange("resume_key", f"resumed {subject} that was neither paused nor held")
 

@@ -125,7 +125,7 @@ class Holds:
         return self._seconds_kept(queue, QUEUE)
 
     def _log_hold(self, queue: QueueState, seconds: float) -> None:
-        log.info("%s is held for %s, because a job has raised Retry with hold=True", queue.name, duration(seconds))
+        log.info("%s is held for %s, because a job has raised Retry with a hold", queue.name, duration(seconds))
 
     # The events that have not started
 
