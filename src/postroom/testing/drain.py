@@ -13,7 +13,7 @@ from postroom.base.policy.key_rules import TENANT, KeyRules, Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.brokers.memory import MemoryBroker
-from postroom.brokers.memory_lines import QueuedEvent
+from postroom.brokers.memory.lines import QueuedEvent
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.inline import InlineConsumer, InlineOutcome

@@ -16,8 +16,9 @@ from postroom import Retry
 from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.wire import headers as h
-from postroom.brokers.memory import MemorySession, copied
-from postroom.brokers.memory_lines import QueuedEvent
+from postroom.brokers.memory import MemorySession
+from postroom.brokers.memory.lines import QueuedEvent
+from postroom.brokers.memory.queue import copied
 from postroom.core.consumer.inline import InlineConsumer
 from postroom.core.consumer.log import Log
 from postroom.core.executor.executor import declaration_of

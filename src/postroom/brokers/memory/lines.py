@@ -13,10 +13,10 @@ from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.lines.events import Arrival, Claimed, Taken
 from postroom.brokers.lines.rows import HEAD, Row, decode_head
+from postroom.brokers.lines.subscription import LineStore, RoundStart
+from postroom.brokers.session import Delivery
 
-from .lines.subscription import LineStore, RoundStart
-from .memory_controls import StoredControls
-from .session import Delivery
+from .controls import StoredControls
 
 _versions = count(1)
 _place = attrgetter("place")

@@ -9,9 +9,8 @@ from operator import attrgetter
 from msgspec import structs
 
 from postroom.base.policy.controls import Control, Setting
-
-from .interface.controls import ControlStore
-from .lines.rows import Row
+from postroom.brokers.interface.controls import ControlStore
+from postroom.brokers.lines.rows import Row
 
 
 class StoredControls:

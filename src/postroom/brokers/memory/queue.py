@@ -1,0 +1,36 @@
+"""The events of one queue in the in-memory broker."""
+
+import math
+from bisect import insort
+from operator import attrgetter
+
+from postroom.base.wire.message import Headers, Message
+
+from .lines import QueuedEvent, StoredLines
+
+
+class Queue:
+    """The events of one queue: ``ready`` is sorted by place, ``delayed`` by due time, and ``dead`` by burial."""
+
+    def __init__(self) -> None:
+        self.ready: list[QueuedEvent] = []
+        self.delayed: list[QueuedEvent] = []
+        self.dead: list[Message] = []
+        self.paused = False
+        self.held_until = 0.0
+        self.lines = StoredLines()
+
+    def closed_until(self, now: float) -> float:
+        """Returns when the queue's hold ends. It is infinite while the queue is paused, and 0 while it is open."""
+        if self.paused:
+            return math.inf
+        return self.held_until if self.held_until > now else 0.0
+
+    def push(self, event: QueuedEvent) -> None:
+        """Inserts an event among the ready ones, at its place."""
+        insort(self.ready, event, key=attrgetter("place"))
+
+
+def copied(message: Message, headers: Headers | None = None) -> Message:
+    """Returns a copy of the message, with other headers if they are given."""
+    return Message(message.id, message.body, dict(message.headers if headers is None else headers), message.published)
