@@ -293,7 +293,7 @@ def vary_limits(workload: Workload, chance: Random, has_lines: bool) -> None:
     """Draws holds, and for a broker with lines a total and changes at run time."""
     if workload.batch_size or workload.bulks:
         return
-    workload.holding = chance.choice((0, 0, 0.05))
+    workload.holding = chance.choice((0, 0.2, 0.2))
     if has_lines and workload.limit_by_key:
         workload.total_limit = chance.choice((None, 2, 3))
     if has_lines and workload.has_keys:
