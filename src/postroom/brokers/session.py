@@ -94,7 +94,7 @@ class Listener(Protocol):
         """Called when the queue is paused. The listener should give back the events that have not started."""
 
     def on_hold(self, queue: str, seconds: float) -> None:
-        """Called when a ``Session.hold`` has closed the whole queue for ``seconds`` from now, and again if another
+        """Called when a hold has closed the whole queue for ``seconds`` from now, and again if another
         extends that. The listener should give back the events that have not started."""
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
@@ -111,9 +111,6 @@ class Listener(Protocol):
 
 class Session(ABC):
     """A consumer's subscriptions and the events that it holds. Settling a lost delivery does nothing."""
-
-    stores_holds = False
-    """Whether the session implements ``hold``."""
 
     @abstractmethod
     async def open(self) -> None:
@@ -182,14 +179,6 @@ class Session(ABC):
         """Requeues events that have not started, at their original positions. If the broker allows it, this does not
         increase ``Delivery.returns``. Does not wait for the broker."""
 
-    def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
-        """Delivers no events of this one's key for ``seconds``, to any session, or until the key is resumed. With
-        ``whole_queue``, or if the event has no key, that applies to its queue. A hold never shortens an earlier one,
-        and outlives the session.
-
-        It does not wait for the broker, but takes effect before any later settlement. The delivery may be lost."""
-        raise NotImplementedError
-
     @property
     def in_hand_limit(self) -> InHandLimit | None:
         """The broker's acknowledgement timeout, if it has one. It is known once the session is open."""
@@ -233,3 +222,15 @@ class Session(ABC):
     @abstractmethod
     async def close(self) -> None:
         """Flushes pending acknowledgements, gives back all held events and disconnects, within 5 seconds."""
+
+
+class HoldingSession(Session):
+    """A session whose broker stores holds for all consumers."""
+
+    @abstractmethod
+    def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
+        """Delivers no events of this one's key for ``seconds``, to any session, or until the key is resumed. With
+        ``whole_queue``, or if the event has no key, that applies to its queue. A hold never shortens an earlier one,
+        and outlives the session.
+
+        It does not wait for the broker, but takes effect before any later settlement. The delivery may be lost."""

@@ -23,7 +23,7 @@ from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.pending import Pending
 from postroom.brokers.questions import Answer, Question
-from postroom.brokers.session import Delivery, KeyDemand, Listener, Session
+from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 
 from .controls import MemoryControls
 from .lines import MemoryLines, QueuedEvent, QueueView
@@ -57,11 +57,10 @@ class Subscription(Struct):
     closed_until: float = 0.0
 
 
-class MemorySession(Session):
+class MemorySession(HoldingSession):
     """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag, and
     ``thread`` runs its loop. ``number`` names it in the lines, which know nothing of its ``doubles``."""
 
-    stores_holds = True
     _tags = count(1)  # of all sessions, so that settling an event late finds nothing
 
     def __init__(self, broker: SharedState, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:

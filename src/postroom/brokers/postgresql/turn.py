@@ -120,7 +120,7 @@ class Subscription(TableSubscription, kw_only=True):
 
     @property
     def is_idle(self) -> bool:
-        if self.held or self.postponed:
+        if not super().is_idle or self.postponed:
             return False
         if not self.prefetch:
             return True

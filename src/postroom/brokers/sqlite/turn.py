@@ -63,7 +63,7 @@ class Subscription(TableSubscription, kw_only=True):
 
     @property
     def is_idle(self) -> bool:
-        if self.held or self.wants() or self.waiting != self.should_wait():
+        if not super().is_idle or self.wants() or self.waiting != self.should_wait():
             return False
         return self.demand is None or self.empty
 

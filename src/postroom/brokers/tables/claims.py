@@ -59,7 +59,7 @@ class TableSubscription(Struct, eq=False):
     @property
     def is_idle(self) -> bool:
         """Whether the subscription holds nothing, and needs nothing until an event arrives."""
-        raise NotImplementedError
+        return not self.held
 
     def claimed(self, events: int, size: int, urgent: bool) -> None:
         """Counts the events of a claim as held, and adapts the next claim's limit to their ``size`` in bytes."""

@@ -13,7 +13,7 @@ from postroom.base.wire.message import Header, Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.lines.subscription import KeyedSubscription
-from postroom.brokers.session import Delivery, KeyDemand, Listener, Session
+from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 
 from .broker import TableBroker
 from .claims import Pause
@@ -37,11 +37,9 @@ class DatabaseThread(Protocol):
     def troubled(self) -> bool: ...
 
 
-class TableSession(Session):
+class TableSession(HoldingSession):
     """A ``Session`` on database tables. It runs queries about the queue on ``broker``, which it closes in the end.
     ``new_thread`` creates its thread, without starting it."""
-
-    stores_holds = True
 
     def __init__(
         self,

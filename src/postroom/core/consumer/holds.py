@@ -1,6 +1,6 @@
 """Carries out ``Retry(hold=True)``: the other events of a key, or of a queue, wait as long as the retry.
 
-A session that ``stores_holds`` keeps them from all consumers, so this one only gives back what it has prefetched. On
+A ``HoldingSession`` keeps them from all consumers, so this one only gives back what it has prefetched. On
 RabbitMQ this consumer keeps the hold itself, and leaves the events in the broker, which limits how long they may be
 in hand: it postpones those of a held key, and unsubscribes from a held queue.
 """
@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from postroom.base.policy.key_rules import QUEUE, KeyRules
-from postroom.brokers.session import Session
+from postroom.brokers.session import HoldingSession, Session
 from postroom.core.executor.protocol import Done, Failed
 
 from .executors import Executors
@@ -59,7 +59,7 @@ class Holds:
         (event,) = events
         line = QUEUE if outcome.hold == "queue" else self._line_of(queue, event)
         seconds = outcome.after
-        if self._session.stores_holds and (line == QUEUE or queue.name not in self.local_rules):
+        if isinstance(self._session, HoldingSession) and (line == QUEUE or queue.name not in self.local_rules):
             self._session.hold(event.delivery, seconds, whole_queue=line == QUEUE)
             self._take_back(queue, line)
         elif line == QUEUE:
