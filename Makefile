@@ -98,26 +98,25 @@ define venv
 	    $$python -m venv --clear .venv; \
 	fi
 endef
-# Most modules are never imported, so they are compiled only on demand.
-INSTALL := $(PYTHON) -m pip install -qq --no-compile --disable-pip-version-check --constraint constraints.txt --editable
+INSTALL := $(PYTHON) -m testbed.install
 
 # What the example needs, a tenth of what the tests need. Updated when the pinned versions change.
 .venv/.example: pyproject.toml constraints.txt
-	@echo "installing what the example needs into .venv (half a minute)" >&2
+	@echo "installing what the example needs into .venv" >&2
 	$(venv)
-	@$(INSTALL) '.[example]'
+	@$(INSTALL) example
 	@touch $@
 
 .venv/.test: pyproject.toml constraints.txt
-	@echo "installing what the tests need into .venv (about a minute)" >&2
+	@echo "installing what the tests need into .venv (one to four minutes)" >&2
 	$(venv)
-	@$(INSTALL) '.[test]'
+	@$(INSTALL) test
 	@touch $@
 
 .venv/.made: pyproject.toml constraints.txt
-	@echo "installing what checks and tests need into .venv (about a minute)" >&2
+	@echo "installing what checks and tests need into .venv (one to four minutes)" >&2
 	$(venv)
-	@$(INSTALL) '.[dev]'
+	@$(INSTALL) dev
 	@touch $@
 
 .run/newest/.made .run/lowest/.made: .run/%/.made: pyproject.toml .venv/.made

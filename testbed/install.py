@@ -1,0 +1,47 @@
+"""``python -m testbed.install EXTRA`` installs Postroom with an extra at the pinned versions and shows progress.
+
+It runs in a new environment, so it uses only the standard library.
+"""
+
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+
+PACKAGES_IN_A_LINE = 10
+
+# Most modules are never imported, so they are compiled only on demand.
+OPTIONS = ("--no-compile", "--disable-pip-version-check", "--progress-bar=off", "--constraint=constraints.txt")
+
+
+def main(extra: str) -> int:
+    began = time.monotonic()
+    command = [sys.executable, "-u", "-m", "pip", "install", *OPTIONS, "--editable", f".[{extra}]"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as pip:
+        assert pip.stdout is not None
+        for step in steps_in(pip.stdout):
+            print(f"{time.monotonic() - began:5.0f} s  {step}", file=sys.stderr, flush=True)
+    return pip.returncode
+
+
+def steps_in(output: Iterable[str]) -> Iterator[str]:
+    """Yields a few lines for the hundreds that pip prints."""
+    found = downloaded = 0
+    for line in output:
+        if package := re.match(r"Collecting ([\w.-]+)", line):
+            found += 1
+            if found % PACKAGES_IN_A_LINE == 1:
+                yield f"looking up package {found}: {package[1]}"
+        elif line.startswith("Downloading "):
+            downloaded += 1
+            if downloaded % PACKAGES_IN_A_LINE == 1:
+                yield f"downloading package {downloaded} of {found}"
+        elif line.startswith("Installing collected packages:"):
+            yield "unpacking the packages"
+        elif line.startswith("Successfully installed"):
+            yield "installed"
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
