@@ -35,6 +35,12 @@ def erase(value: Value, delete: bool) -> int:
     )
 
 
+def delete_old() -> None:
+    """Deletes large mails that are older than ``EMAIL_QUEUE_KEEP``. Workers do that each hour."""
+    for rows in expired():
+        rows.delete()
+
+
 def expired() -> Iterator[QuerySet[Any]]:
     """Yields the large mails that are older than ``EMAIL_QUEUE_KEEP``."""
     keep = timedelta(seconds=seconds_of_setting("EMAIL_QUEUE_KEEP", DEFAULT_RETENTION))

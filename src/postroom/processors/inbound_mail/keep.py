@@ -25,6 +25,12 @@ def erase(value: Value, delete: bool) -> int:
     return erase_rows(Bounced, "address", Value(value.plain), delete)
 
 
+def delete_old() -> None:
+    """Deletes bounces that are older than ``INBOUND_MAIL_BOUNCES_KEPT`` days. Workers do that each hour."""
+    for rows in expired():
+        rows.delete()
+
+
 def expired() -> Iterator[QuerySet[Any]]:
     """Yields the bounces that are older than ``INBOUND_MAIL_BOUNCES_KEPT`` days."""
     yield Bounced.objects.filter(at__lte=retention_cutoff())
