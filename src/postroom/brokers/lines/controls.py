@@ -37,7 +37,9 @@ class LineLimits:
 
     def of(self, name: str) -> Limits:
         """Returns the limits of a line."""
-        if self.version and name not in self._cached:
+        if not self.version:
+            return self._declared[name[:1]]
+        if name not in self._cached:
             self.load([name])
         return self._cached.get(name) or self._declared[name[:1]]
 

@@ -330,7 +330,8 @@ class Lines:
     def _look_ahead(self, entries: list[Entry], wanted: int) -> None:
         """Reads what the next entries need from the broker, so that each does not take a query of its own."""
         if isinstance(entries[0], str):
-            if self.limits.missing([entries[0]]):  # Controls stay cached when other sessions change the lines.
+            # Controls stay cached when other sessions change the lines, so it pays to read further ahead.
+            if self.limits.version and self.limits.missing([entries[0]]):
                 self.limits.load(entry for entry in entries if isinstance(entry, str))
             if not self._tree.rows.has(entries[0]):
                 self._tree.load(entry for entry in entries[:wanted] if isinstance(entry, str))

@@ -147,7 +147,8 @@ class LineTree:
             if not value and key[:1] == HAND:
                 self.head.holders.discard(int(key[1:]))
             return self.rows.save(key, value or None)
-        self._count_paused(key, value)
+        if self.limits.version:
+            self._count_paused(key, value)
         timer = self._timer_of(key, value)
         if timer is not None:
             self.head.next_timer = min(self.head.next_timer, timer)

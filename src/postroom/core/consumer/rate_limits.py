@@ -79,7 +79,8 @@ class RateLimits:
         events in executors, and ``unstarted`` those of them that have not begun. An unstarted event blocks its key,
         because a busy machine could otherwise start several at the same moment."""
         now = self._checked = time.monotonic()
-        for event in unstarted:
+        has_rate = bool(self._next)
+        for event in unstarted if has_rate else ():
             for pace in self._paces(event):
                 self._next[pace] = max(self._next.get(pace, 0.0), now + min(UNSTARTED_INTERVAL, pace[1]))
         busy = self._count_by_line(running)
@@ -87,7 +88,7 @@ class RateLimits:
             headers = event.delivery.message.headers
             if h.DEADLINE in headers and self._paces(event) and h.has_expired(headers, time.time()):
                 return event  # Its executor only drops it.
-            if self._is_below_limits(event, busy) and self._next_start(event) <= now:
+            if self._is_below_limits(event, busy) and (not has_rate or self._next_start(event) <= now):
                 self.started(event)
                 return event
         return None
@@ -187,7 +188,8 @@ class RateLimits:
 
     def _lines(self, event: InFlightEvent) -> LimitedLines:
         """Returns the lines whose limits apply to the event."""
-        return event.delivery.limits or ((self._level + self._key(event), self._declared),)
+        key = event.delivery.message.headers.get(h.LIMIT_KEY, "") if self._level else ""
+        return event.delivery.limits or ((f"{self._level}{key}", self._declared),)
 
     def _paces(self, event: InFlightEvent) -> list[Pace]:
         return [(line, limits.interval) for line, limits in self._lines(event) if limits.interval]
