@@ -3,11 +3,11 @@ install.md: pip setup extras
 tutorial.md: quickstart getting started
 how-to/jobs.md: task define enqueue delay arguments decorator rename
 how-to/transactions.md: atomic commit rollback outbox same sqlalchemy session django
-how-to/retries.md: retry exponential backoff jitter failed job attempts dlq requeue
+how-to/retries.md: retry exponential backoff jitter failed job attempts dlq requeue too many requests
 how-to/timeouts.md: time limit hang stuck kill job
 how-to/schedules.md: cron crontab beat recurring interval daily later
 how-to/user-schedules.md: dynamic runtime customer cron
-how-to/limits.md: throttle priority debounce concurrency tenant noisy neighbor
+how-to/limits.md: throttle priority debounce concurrency tenant noisy neighbor queued twice
 how-to/order.md: fifo sequential serial ordering
 how-to/once.md: exactly once idempotent idempotency duplicate deduplicate twice
 how-to/status.md: job result return value state progress bar

@@ -2,7 +2,7 @@
 
 - ``python`` whose first line is ``# path.py``: a file, written into the page's folder; ``# path.py, at its end``
   adds to one that is there. Any other ``python`` is a snippet: all snippets of a page are run together at its end.
-  ``html`` that begins with ``<!-- path.html -->`` is a file too. ``# path, in place of its line`` replaces the
+  ``html`` that begins with ``<!-- path.html -->`` is a file too. ``# path, replace the existing line`` replaces the
   line of that file which assigns the same name as the block's last line.
 - ``console``: after ``$`` a command; what follows is what it prints, ``…`` standing for anything. ``export`` and
   ``cd`` last. Workers (except with ``--until-empty``) and ``relay`` go on in the background, in terminals of their
@@ -27,7 +27,7 @@ from .pages import Block
 
 _GOES_ON = re.compile(r"\b(postroom worker|process_queue)\b(?!.* --until-empty)| relay\b(?! --create-tables)")
 _FILE = re.compile(r"(?:# |<!-- )([\w./-]+\.(?:py|html))(, at its end)?(?: -->)?\n")
-_REPLACEMENT = re.compile(r"# ([\w./-]+), in place of its line\n")
+_REPLACEMENT = re.compile(r"# ([\w./-]+), replace the existing line\n")
 _VARYING = re.compile(
     r"^\d\d:\d\d:\d\d|\b01[0-9A-Z]{24}\b|(?<= in )[\d.]+(?= ms$)|(?<=sqlite:////)\S+(?=/)"
     r"|(?<=next in )[\d.]+(?= s)|(?<=passed in )[\d.]+s.*"

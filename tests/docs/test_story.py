@@ -20,7 +20,7 @@ def test_what_is_right_passes(tmp_path: Path) -> None:
 
 def test_a_line_of_a_file_is_replaced(tmp_path: Path) -> None:
     (tmp_path / "shop.ini").write_text("url = old\nurls = other\n")
-    tell(tmp_path, ("ini", "# shop.ini, in place of its line\nurl = new\n"))
+    tell(tmp_path, ("ini", "# shop.ini, replace the existing line\nurl = new\n"))
     assert (tmp_path / "shop.ini").read_text() == "url = new\nurls = other\n"
 
 
