@@ -13,4 +13,4 @@ class WrongConfig(AppConfig):
     name = "postroom"
 
     def __init__(self, app_name: str, app_module: ModuleType | None) -> Never:
-        raise ImproperlyConfigured('"postroom" is no app of Django\'s: write "postroom.django" into INSTALLED_APPS')
+        raise ImproperlyConfigured('"postroom" is not a Django app: add "postroom.django" to INSTALLED_APPS')

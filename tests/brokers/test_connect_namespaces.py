@@ -64,7 +64,7 @@ def test_two_projects_in_one_virtual_host(rabbit_node: RabbitNode, namespace: st
     assert blog.queues() == ["mails", "more:mails"]
     assert len(shop.peek_delayed("mails", 5)) == len(blog.peek_delayed("mails", 5)) == 1
     assert shop.peek_delayed("mails", 5)[0][1].id != blog.peek_delayed("mails", 5)[0][1].id
-    assert not [each for each in shop.diagnose() if "declared otherwise" in each.what]
+    assert not [each for each in shop.diagnose() if "declared differently" in each.what]
     for each in (blog, shop):
         each.close()
     rabbit_node.delete_vhost(vhost)

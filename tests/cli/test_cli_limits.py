@@ -23,7 +23,7 @@ def test_an_operator_limits_and_pauses_a_key(project):
     assert "give a whole number" in project.command("limits", "sync", "--key", "7", "--limit", "0").err
     project.ok("limits", "sync", "--key", "7", "--limit", "10", "--rate", "100/m")
     assert "from default (2) to 10 (key 7)" in project.ok("audit")
-    project.ok("pause", "sync", "--key", "7")
+    assert "paused the key '7' of sync; to resume:" in project.ok("pause", "sync", "--key", "7")
     project.ok("pause", "sync")
     assert project.ok("limits", "sync").splitlines()[1].endswith("paused")
     assert "its queue is paused" in project.ok("job", "sync", job_id)

@@ -259,6 +259,6 @@ def test_a_queues_page_says_what_holds_its_backlog_back(tmp_path: Path) -> None:
             with opener.open(shown.url + "queue/plain/", timeout=PATIENCE) as answer:
                 return answer.read().decode()
 
-        stage.until(lambda: 'id="held-back">It has 1 slot, as its job declares' in page())
+        stage.until(lambda: 'id="held-back">It has 1 slot, as declared' in page())
     finally:
         stage.end()

@@ -93,14 +93,14 @@ def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> N
     ) in told
     assert (
         f"{at}/returns/workers.py:7: (postroom.E001) queue 'orders' has a handler already, returns.workers.first at "
-        f"{at}/returns/workers.py:4; returns.workers.second at {at}/returns/workers.py:7 cannot be another"
+        f"{at}/returns/workers.py:4; returns.workers.second at {at}/returns/workers.py:7 cannot be a second handler"
     ) in told
     assert "torn.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named" in told
     assert f"NameError: name 'assign_queu' is not defined ({at}/mistyped/workers.py, line 3)" in told
     assert (
         f"{at}/paths/queues.py:9: (postroom.E004) No job of queue 'scans' could run: Scan.file is a "
         "socket, "
-        "which no JSON becomes"
+        "which cannot be decoded from JSON"
     ) in told
     assert (
         f"{at}/paths/workers.py:4: (postroom.E005) queue 'scans' records in database 'archiv', which DATABASES does "
@@ -181,7 +181,7 @@ def test_postroom_itself_is_no_app(tmp_path: Path) -> None:
     site = Site(tmp_path, {"site_short.py": "from conf.settings import *\nINSTALLED_APPS = ['postroom']\n"})
     status, told = site.python("-m", "django", "process_queue", "--all", "--settings=site_short")
     assert status == 1
-    assert 'write "postroom.django" into INSTALLED_APPS' in told
+    assert 'add "postroom.django" to INSTALLED_APPS' in told
 
 
 LOOKING = """
@@ -221,7 +221,7 @@ def test_an_app_of_ours_that_was_added_without_its_migration(tmp_path: Path) -> 
     site = Site(tmp_path, {}, PROJECT_APPS="postroom.django.schedules")
     assert site.python("-m", "django", "migrate", "postroom", "-v0")[0] == 0
     _, told = site.python("-m", "django", "check", "--database", "default")
-    assert "(postroom.W002) Database 'default' has no postroom_schedule: what needs them fails." in told
+    assert "(postroom.W002) Database 'default' has no postroom_schedule: everything that needs them fails." in told
 
 
 @pytest.mark.medium

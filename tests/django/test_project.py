@@ -198,7 +198,7 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
 def test_commands_are_named_as_they_are_typed_here(migrated: Site) -> None:
     """``postroom`` itself would not know of the project."""
     manage = str(PROJECT / "manage.py")
-    assert "to go on: manage.py postroom resume invites" in migrated.manage("postroom", "pause", "invites")
+    assert "to resume: manage.py postroom resume invites" in migrated.manage("postroom", "pause", "invites")
     checked = migrated.python(manage, "postroom", "check", "consumers", "invites")
     assert "next: manage.py postroom resume invites" in checked.stdout
     assert "to fix it: manage.py postroom resume invites" in migrated.python(manage, "postroom", "doctor").stdout

@@ -187,7 +187,7 @@ def test_wrong_arguments_are_refused(postroom):
     make = returning(int, 1)
     with pytest.raises(PostroomError, match="give seconds or a timedelta"):
         make.result(make.enqueue(), timeout=None)
-    with pytest.raises(PostroomError, match="is no id of job 'make'"):
+    with pytest.raises(PostroomError, match="is not an id of job 'make'"):
         make.result("\0")
     with pytest.raises(ResultTimeout, match=r"it is not in its queue.* the id is wrong"):
         make.result("unknown", timeout=86400)

@@ -111,17 +111,17 @@ def test_an_accepted_event_is_in_its_queue_with_the_name_of_its_user(start: Star
 
 
 REFUSED = {
-    "not JSON": ("hello", 400, "this is no event"),
-    "no text": ('{"queue": "notes"}', 400, "this is no event"),
+    "not JSON": ("hello", 400, "this is not an event"),
+    "no text": ('{"queue": "notes"}', 400, "this is not an event"),
     "half a character": ('{"queue": "notes", "id": "7:a", "payload": {"text": "\\ud800"}}', 400, ""),
     "a deep hole": (f'{{"queue": "notes", "id": "7:a", "payload": {"[" * 9000}', 400, ""),
     "another type": (event(payload={"text": 5}), 400, "does not match Note"),
     "a queue that is not open": (event("secrets"), 403, "you may not publish to queue 'secrets'"),
     "a queue that does not exist": (event("x" * 200), 403, "you may not publish to queue 'xxx"),
-    "another user's id": (event(event_id="8:a"), 403, "not an id for you"),
-    "no user's id": (event(event_id="a"), 403, "not an id for you"),
-    "the id of a user with a similar name": (event(event_id="7:8:a"), 403, "not an id for you"),
-    "a long id": (event(event_id=f"7:{'a' * 37}"), 403, "not an id for you"),
+    "another user's id": (event(event_id="8:a"), 403, "you may not use this id"),
+    "no user's id": (event(event_id="a"), 403, "you may not use this id"),
+    "the id of a user with a similar name": (event(event_id="7:8:a"), 403, "you may not use this id"),
+    "a long id": (event(event_id=f"7:{'a' * 37}"), 403, "you may not use this id"),
 }
 
 

@@ -38,7 +38,7 @@ def test_what_the_check_says(start: Callable[..., Server]) -> None:
     (nowhere,) = free_ports(1)
     status, text = check(server.port, f"localhost:{nowhere}")
     assert status == 2
-    assert f"live server localhost:{nowhere}: it does not answer as one" in text
+    assert f"live server localhost:{nowhere}: it does not answer like a live server" in text
     assert "[no-live-server]; next: postroom live" in text
     deaf = HTTPServer(("127.0.0.1", 0), WithoutBroker)
     threading.Thread(target=deaf.serve_forever, daemon=True).start()

@@ -181,7 +181,7 @@ def test_a_process_with_its_own_django_keeps_it(tmp_path: Path) -> None:
 def test_mistakes_are_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     app, user = fastapi.FastAPI(), lambda: None
     for mistake, said in [
-        (lambda: mount_dashboard(app, "queues", user=user), "no prefix"),
+        (lambda: mount_dashboard(app, "queues", user=user), "not a valid prefix"),
         (lambda: mount_dashboard(app, "/queues", user=None), "user must be a function"),
         (lambda: mount_dashboard(flask.Flask("site"), "/queues", user=flask.g), "user must be a function"),
         (lambda: mount_dashboard(fastapi.APIRouter(), "/queues", user=user), "not in its APIRouter"),

@@ -331,8 +331,8 @@ async def async_worker(number: int) -> None:
 @blocking
 @pytest.mark.parametrize(("declare", "said"), [
     (lambda: assign_queue("q", once=True)(async_worker), "no async engine is bound"),
-    (lambda: assign_queue("q", once=True, using="other")(lambda event: None), "names a database of Django's"),
-    (lambda: flow("q", using="other")(lambda run: None), "names a database of Django's"),
+    (lambda: assign_queue("q", once=True, using="other")(lambda event: None), "names a Django database"),
+    (lambda: flow("q", using="other")(lambda run: None), "names a Django database"),
 ])  # fmt: skip
 def test_what_cannot_work_is_refused_at_the_start(app: Ledger, declare: Callable[[], None], said: str) -> None:
     declare()

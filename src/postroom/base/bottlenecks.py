@@ -6,14 +6,15 @@ from typing import Final
 
 from postroom.base.formatting import counted
 from postroom.base.policy.report import Bottleneck, ConsumerReport
+from postroom.base.text.advice import TASK_OPTIONS, DeclaredBy
 
 _REASONS: Final[dict[str, str]] = {
     Bottleneck.DECLARED: "as its job declares: raise concurrency= or processes= there",
     Bottleneck.PROCESS_QUEUE: "the default of process_queue: start postroom worker instead, which sizes itself",
     Bottleneck.POOL: "which fills the pool: raise --processes or --threads",
     Bottleneck.STARTING: "and gets more as long as that does not slow its jobs down: a fixed concurrency= skips that",
-    Bottleneck.SLOWER: "because more have slowed its jobs down: declare what their service can take with limit= or"
-    " rate=, or set concurrency=",
+    Bottleneck.SLOWER: "because higher concurrency slowed its jobs down: declare what their service can take"
+    " with {limits}, or set concurrency=",
     Bottleneck.UNPROVEN: "until enough jobs have run to know their memory: a fixed concurrency= skips that",
     Bottleneck.THREADS: "its share of what one worker can run: start another, where cores are free",
     Bottleneck.PROCESSES: "each in a process of its own: set processes=, or start another worker",
@@ -26,10 +27,24 @@ _REASONS: Final[dict[str, str]] = {
     Bottleneck.OPEN_FILES: "to stay within the limit of open files: raise it with ulimit -n or LimitNOFILE",
     Bottleneck.SQLITE: "because it writes to SQLite, which has one writer: if it writes little, set concurrency=",
     Bottleneck.CONNECTION_POOL: "one for each connection in the application's pool: enlarge that pool",
-    Bottleneck.NEW_FAILURES: "because more have brought failures: declare what their service can take with limit=,"
-    " rate= or max_concurrency=",
-    Bottleneck.FAILURES: "because most of its jobs fail: if a partner refuses them, set rate= or limit=",
+    Bottleneck.NEW_FAILURES: "because higher concurrency caused failures: declare what their service can take"
+    " with {limits}, or set max_concurrency=",
+    Bottleneck.FAILURES: "because most of its jobs fail: if a partner refuses them, set {limits}",
 }
+"""The reasons for a queue of ``@job`` or ``@flow``."""
+
+_OTHER_REASONS: Final[dict[tuple[str, str], str]] = {
+    (Bottleneck.DECLARED, DeclaredBy.ASSIGN_QUEUE): "as declared: raise concurrency= or processes= in assign_queue",
+    (Bottleneck.DECLARED, DeclaredBy.BATCH_WORKER): "as declared: raise processes= or batch_size= in assign_queue",
+    (Bottleneck.DECLARED, DeclaredBy.DJANGO_TASKS): "as declared: raise concurrency= or processes=",
+    (Bottleneck.DECLARED, DeclaredBy.CELERY): "which is fixed for this queue: start another worker",
+    (Bottleneck.DECLARED, DeclaredBy.POSTROOM): "which is fixed for this queue: start another worker",
+    (
+        Bottleneck.CEILING,
+        DeclaredBy.DJANGO_TASKS,
+    ): "which is its ceiling: raise --max-concurrency or max_concurrency=",
+}
+"""The reasons that differ for other queues. Only jobs, flows and Django's tasks are sized by the worker."""
 
 
 def held_back(reports: Iterable[ConsumerReport]) -> str:
@@ -38,9 +53,17 @@ def held_back(reports: Iterable[ConsumerReport]) -> str:
     if not active or any(report.bottleneck not in _REASONS for report in active):
         return ""
     ((bottleneck, _),) = Counter(report.bottleneck for report in active).most_common(1)
-    return explain(bottleneck, slots=sum(report.slots for report in active))
+    declared_by = next((report.declared_by for report in active if report.declared_by), DeclaredBy.JOB)
+    return explain(bottleneck, declared_by, slots=sum(report.slots for report in active))
 
 
-def explain(bottleneck: str, slots: int) -> str:
+def explain(bottleneck: str, declared_by: str, slots: int) -> str:
     """Returns a clause that says why a queue has only so many slots."""
-    return f"it has {counted(slots, 'slot')}, {_REASONS[bottleneck]}"
+    limits = "limit= or rate="
+    if declared_by == DeclaredBy.SHARED_QUEUE:
+        limits += " on the Queue"
+    reason = _OTHER_REASONS.get((bottleneck, declared_by), _REASONS[bottleneck]).format(limits=limits)
+    names_option = "=" in reason
+    if names_option and declared_by == DeclaredBy.DJANGO_TASKS:
+        reason += f" (in {TASK_OPTIONS})"
+    return f"it has {counted(slots, 'slot')}, {reason}"

@@ -140,7 +140,9 @@ def _of_sqlite(url: str, base: str) -> str:
     if not path or "#" in path:
         raise SettingsError(f"the URL {masked(url)!r} names no file; write sqlite:///postroom.db")
     if has_options:
-        raise SettingsError(f"the URL {masked(url)!r} has options, and SQLite takes none: remove all from the ? on")
+        raise SettingsError(
+            f"the URL {masked(url)!r} has options, and SQLite takes none: remove the ? and everything after it"
+        )
     file = Path(base, path).resolve()
     if path.endswith(("'", '"', ";")) and not file.exists():
         raise SettingsError(

@@ -191,7 +191,7 @@ def _alerts(value: object, source: str) -> str:
             f"alerts from {source} has the unknown option {option[1]!r}: remove it, and write smtps:// to require TLS"
         )
     if kind == "smtp" and re.search(r"[?&]from=(?![^&]+(?:@|%40)[^&])", path):
-        raise SettingsError(f"alerts from {source} has a sender that is no address: write ?from=app@example.com")
+        raise SettingsError(f"alerts from {source} has a sender that is not an address: write ?from=app@example.com")
     return url
 
 

@@ -79,12 +79,12 @@ def _no_url(given: str, has_database: bool) -> str:
     urls = "sqlite:///postroom.db, postgresql://user@host/database or amqp://user@host/vhost"
     if re.search(r"(?i)\b(?:host|server|dbname|data source)\s*=|\bpsql\s", given):
         return (
-            "the setting broker is no URL, but a list of keywords or flags: write its values as "
+            "the setting broker is not a URL, but a list of keywords or flags: write its values as "
             "postgresql://user:password@host:5432/database?sslmode=…"
         )
     if has_database and get_close_matches(given.lower(), ("database", "postgresql"), cutoff=0.5):
         return (
-            'the setting broker is no URL; did you mean "database"? That is the project\'s own database, if it is '
+            'the setting broker is not a URL; did you mean "database"? That is the project\'s own database, if it is '
             f"PostgreSQL. For others write {urls}"
         )
-    return f"the setting broker is no URL: write {urls}"
+    return f"the setting broker is not a URL: write {urls}"

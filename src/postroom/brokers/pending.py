@@ -13,7 +13,7 @@ MAX_PENDING: Final = 10_000
 
 def too_many_requests() -> str:
     """Returns the reason for which ``Pending.add`` refuses a request."""
-    return f"{MAX_PENDING:,} requests of this process wait for replies already"
+    return f"{MAX_PENDING:,} requests of this process are already waiting for replies"
 
 
 class Pending:

@@ -41,7 +41,7 @@ def find(name: str) -> Celery:
             raise
         raise SettingsError(f"the setting celery is {name!r}, but {error}: {advice}") from None
     if not isinstance(app, Celery):
-        raise SettingsError(f"the setting celery is {name!r}, which is no Celery application: {advice}")
+        raise SettingsError(f"the setting celery is {name!r}, which is not a Celery application: {advice}")
     return app
 
 

@@ -165,7 +165,7 @@ def _refuse_to_wait(awaited: Any) -> None:
         seen.add(id(result))
         if isinstance(result, AsyncResult) and uncommitted(result.id):
             raise PostroomError(
-                f"the task {result.id} is published when this transaction commits, so its result cannot come "
-                "before: wait after the commit, or call it with apply_async(..., outbox=False)"
+                f"the task {result.id} is published when this transaction commits, so its result cannot arrive"
+                " before then: wait after the commit, or call it with apply_async(..., outbox=False)"
             )
         unseen += [result.parent, *getattr(result, "results", ())]

@@ -210,7 +210,7 @@ def _call_handler(task: Task, handler: Callable[..., object], *arguments: object
     try:
         handler(*arguments)
     except Exception:
-        log.exception("a handler of the task %s[%s] has raised", task.name, task.request.id)
+        log.exception("a handler of the task %s[%s] raised an error", task.name, task.request.id)
 
 
 def _stores_errors(task: Task, context: Context) -> bool:

@@ -211,7 +211,7 @@ def _figures(queue: str) -> Figures:
 def _refuse_to_consume(queue: str) -> NoReturn:
     raise PostroomError(
         f"the queue {queue!r} cannot be consumed through postroom://: run postroom worker instead of celery "
-        "worker, the dashboard instead of Flower, and another result backend than rpc://"
+        "worker, the dashboard instead of Flower, and a result backend other than rpc://"
     )
 
 

@@ -80,7 +80,7 @@ def _count(broker: Broker, args: Any) -> None:
             for queue, states in counts.items()
         ]
         heads = ("QUEUE", *map(str.upper, UNFINISHED_FLOW_STATES))
-        show(table(heads, rows, right=range(1, 5)) or "no flow has begun and not ended")
+        show(table(heads, rows, right=range(1, 5)) or "no flow is in progress")
 
 
 def _list(broker: Broker, args: Any) -> None:
@@ -91,7 +91,7 @@ def _list(broker: Broker, args: Any) -> None:
         return
     rows = [[safe(flow.id), flow.state, span(flow.age), summarize_flow(flow)] for flow in listed]
     shown = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
-    show(shown or f"no flow of {args.name} has begun and not ended")
+    show(shown or f"no flow of {args.name} is in progress")
     for state, number in count_flows(broker, [args.name]).get(args.name, {}).items():
         if number > args.n:
             show(f"{state}: the longest {args.n} of {number:,}")
@@ -101,7 +101,7 @@ def _show(broker: Broker, args: Any) -> None:
     its = inspect_flow(broker, args.name, args.id)
     if its is None:
         raise PostroomError(
-            f"queue {args.name!r} has no flow whose id begins with {args.id!r}: it has ended long ago, was deleted, "
+            f"queue {args.name!r} has no flow whose id begins with {args.id!r}: it ended long ago, was deleted, "
             f"or has not begun; see postroom peek {args.name}"
         )
     if args.json:

@@ -25,8 +25,7 @@ def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object
     changes = limits.change_limits(store, args.name, key, values)
     for change in changes:
         record(broker, args, change.action, args.name, change.what, key=key or "")
-    prefix = "" if key is None else f"key {key!r}: "
-    return "\n".join(safe(prefix + change.what) for change in changes)
+    return "\n".join(safe(change.naming(key)) for change in changes)
 
 
 def show_steps_apart(queue: str, command: str) -> None:
@@ -49,10 +48,10 @@ def show_closures(broker: Broker, queue: str) -> None:
     now = store.now()
     if (until := store.queue_closed_until(queue)) > now:
         state = "paused" if until == math.inf else "held"
-        show(safe(typed(f"the whole queue is still {state}; to go on: postroom resume {queue}")))
+        show(safe(typed(f"the whole queue is still {state}; to resume: postroom resume {queue}")))
     states = {pause.key: "paused" for pause in limits.paused_keys(store, queue)}
     states |= dict.fromkeys(limits.holds_of(store, queue), "held")
     for key, state in list(states.items())[:MAX_NAMED]:
-        show(safe(f"key {key!r} is still {state}; to go on: ") + resume_command(queue, key))
+        show(safe(f"key {key!r} is still {state}; to resume: ") + resume_command(queue, key))
     if len(states) > MAX_NAMED:
         show(safe(typed(f"more keys are paused or held: postroom limits {queue}")))

@@ -53,7 +53,7 @@ def run(args: Any) -> None:
             return
         if not history.wait(READ_TIMEOUT):
             why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
-            show(f"postroom: what the workers have counted cannot be read: {why}", file=sys.stderr)
+            show(f"postroom: the workers' counters cannot be read: {why}", file=sys.stderr)
         show(prometheus_text(broker, history, finder), end="")
     finally:
         history.close()

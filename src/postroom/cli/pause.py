@@ -27,7 +27,7 @@ def run(args: Any) -> None:
 
     if args.key is not None:
         done = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
-        show(f"{done}; to go on: {resume_command(args.name, args.key)}")
+        show(f"{done}; to resume: {resume_command(args.name, args.key)}")
         return
     broker = broker_for(args)
     for queue in require_queues(broker, args.name):
@@ -35,5 +35,5 @@ def run(args: Any) -> None:
         record(broker, args, "pause", queue, f"paused {queue}")
         if queue != args.name:
             show(f"paused {queue}")
-    show(typed(f"{args.name} is paused; to go on: postroom resume {args.name}"))
+    show(typed(f"{args.name} is paused; to resume: postroom resume {args.name}"))
     show_steps_apart(args.name, "pause")

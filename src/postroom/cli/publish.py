@@ -142,6 +142,6 @@ def _publish(route: Route[Any], window: Lines, args: Any, before: int) -> int:
         ) from error
     if bad:
         raise PostroomError(
-            f"{bad}. {counted(before + len(messages), 'job')} enqueued, this line and those after it not"
+            f"{bad}. {counted(before + len(messages), 'job')} enqueued, but not this line or those after it"
         )
     return len(messages)

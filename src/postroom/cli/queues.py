@@ -132,7 +132,7 @@ def _print(
 def _row(state: ListedQueue, delayed: DelayedCounts | None, bounds: Bounds) -> list[str]:
     figures = state.figures
     if figures is None:
-        why = state.error or ("a stream" if is_stream(state.queue) else "not made yet")
+        why = state.error or ("a stream" if is_stream(state.queue) else "not created yet")
         return [safe(state.queue), *[UNKNOWN] * (len(HEADS) - 2), first_line(why)]
     return [
         safe(state.queue),

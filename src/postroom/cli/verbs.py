@@ -43,7 +43,7 @@ GROUPS = {
         "check": "check workers, queues or the outbox, as a Nagios plugin",
         "metrics": "print or serve all metrics for Prometheus",
         "declare": "create the queues in the broker",
-        "sql": "print the SQL that creates the tables, for a role that may not",
+        "sql": "print the SQL that creates the tables, if the application's role may not create them",
         "deploy": "print the files for supervisord, systemd, Kubernetes, cron, Nagios or Prometheus",
     },
 }

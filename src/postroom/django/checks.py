@@ -185,7 +185,7 @@ def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: 
     return [
         Warning(
             f"The setting POSTROOM_{key} has no effect.",
-            hint=f'Write POSTROOM = {{"{key}": …}}. POSTROOM_{key} is a variable of the environment.',
+            hint=f'Write POSTROOM = {{"{key}": …}}. POSTROOM_{key} is an environment variable.',
             obj="POSTROOM",
             id="postroom.W013",
         )
@@ -278,7 +278,7 @@ def _tables(alias: str) -> Iterator[CheckMessage]:
         # Not an error: that would keep `migrate` from creating them.
         example = ", such as enqueueing in its transactions" if "postroom_outbox" in missing else ""
         yield Warning(
-            f"Database {alias!r} has no {', '.join(missing)}: what needs them fails{example}.",
+            f"Database {alias!r} has no {', '.join(missing)}: everything that needs them fails{example}.",
             hint=f"manage.py migrate --database {alias}; or a router's allow_migrate, if it needs none.",
             id="postroom.W002",
         )
@@ -294,7 +294,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
         yield Warning(
             f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "
             f"for {outbox.age():,.0f} s, and no relay runs.",
-            hint="Run `manage.py postroom worker`: it forwards what ended processes have left.",
+            hint="Run `manage.py postroom worker`: it forwards the jobs that exited processes left behind.",
             id="postroom.W003",
         )
 

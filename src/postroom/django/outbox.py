@@ -250,7 +250,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
         if dialect.is_missing_table(error):
             raise OutboxError(
                 f"database {alias!r} has no outbox for the job of queue {queue!r}: "
-                f"`manage.py migrate --database {alias}` makes it"
+                f"`manage.py migrate --database {alias}` creates it"
             ) from error
         raise
 
@@ -348,7 +348,7 @@ def opened(alias: str) -> OutboxDatabase:
     connection: Any = connections[alias]
     if is_missing(alias):
         file = connection.settings_dict["NAME"]
-        raise MissingTables(f"the outbox in database {alias!r}: no file {file}; `manage.py migrate` makes it")
+        raise MissingTables(f"the outbox in database {alias!r}: no file {file}; `manage.py migrate` creates it")
     try:
         connection.ensure_connection()
         connection.set_autocommit(True)

@@ -42,7 +42,7 @@ def _set_up() -> None:
         if settings.configured or error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise
         raise SettingsError(
-            f"{VARIABLE} is {name!r}, and there is no module {error.name!r}; is the name right, and the folder?"
+            f"{VARIABLE} is {name!r}, and there is no module {error.name!r}; check the name and the working directory"
         ) from error
 
 

@@ -29,13 +29,13 @@ class DjangoResults:
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(
-                    f"database {self._alias!r} has no table {RESULTS} for what flows remember: "
-                    f"`manage.py migrate --database {self._alias}` makes it"
+                    f"database {self._alias!r} has no table {RESULTS} for the checkpoints of flows: "
+                    f"`manage.py migrate --database {self._alias}` creates it"
                 ) from error
             if database.in_atomic_block:
                 raise
             if isinstance(error, DataError):  # it would be refused again
-                raise PostroomError(f"database {self._alias!r} cannot remember this: {error}") from error
+                raise PostroomError(f"database {self._alias!r} cannot store this: {error}") from error
             database.close()  # it may be lost
             raise BrokerError(f"database {self._alias!r}: {error}") from error
         finally:

@@ -26,7 +26,7 @@ class DjangoGuard(Extension):
             if source == "default" or hasattr(import_module("django.conf").settings, "POSTROOM"):
                 raise SettingsError(
                     '"postroom.django" is not in INSTALLED_APPS: add it, or the setting POSTROOM and your '
-                    "transactions would count for nothing"
+                    "transactions would be ignored"
                 )
             return
         chosen_for_tests = settings.for_tests or source.startswith(("environment", "flag"))

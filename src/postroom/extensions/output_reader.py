@@ -58,7 +58,7 @@ class Output:
         self._wait = ResultWait(route, function, event_id, float("inf"), _lookups)
         position = _POSITION.fullmatch(after or "0-0-0") if isinstance(after, str | None) else None
         if position is None:
-            raise PostroomError(f"after={after!r:.80} is no position in an output: pass the position of a chunk")
+            raise PostroomError(f"after={after!r:.80} is not a position in an output: pass the position of a chunk")
         self._position = tuple(map(int, position.groups()))
 
     def __iter__(self) -> Iterator[Chunk]:

@@ -74,11 +74,11 @@ class ResultWait:
         if kind == "job" and not outcomes.retention(route.name, route.job):
             raise PostroomError(f"{name} keeps no result: give the seconds to keep it, as in @job(keep_results=3600)")
         if not may_be_id(route.name, event_id):
-            raise PostroomError(f"{event_id!r:.80} is no id of {name}: pass what enqueue has returned")
+            raise PostroomError(f"{event_id!r:.80} is not an id of {name}: pass what enqueue has returned")
         if (held := uncommitted(event_id)) is not None and held.queue == route.name:
             raise PostroomError(
-                f"{self._what} is enqueued when this transaction commits, so its result cannot come before: wait "
-                "after the commit, or enqueue it with with_options(outbox=False)"
+                f"{self._what} is enqueued when this transaction commits, so its result cannot arrive before then:"
+                " wait after the commit, or enqueue it with with_options(outbox=False)"
             )
         self._began = time.monotonic()
         self._history_read = self._began

@@ -54,12 +54,12 @@ async def publish(claims: Claims, data: str | bytes) -> None:
         text = data if isinstance(data, str) else data.decode()
         event = msgspec.json.decode(text, type=BrowserEvent)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise Refused(400, f"this is no event: {error}") from None
+        raise Refused(400, f"this is not an event: {error}") from None
     if event.queue not in claims.queues:
         raise Refused(403, f"you may not publish to queue {event.queue[:100]!r}")
     user, _, own = event.id.rpartition(":")
     if user != claims.user or not _ID.fullmatch(own):
-        raise Refused(403, "not an id for you: write your user, a colon, and 1 to 36 letters, digits, _ or -")
+        raise Refused(403, "you may not use this id: write your user, a colon, and 1 to 36 letters, digits, _ or -")
     try:
         if event.cancel:
             await apublish_cancellation(event.queue, event.payload, event.id)

@@ -84,7 +84,7 @@ def mount_live(
 
 def _checked(prefix: str) -> str:
     if not prefix.startswith("/") or not set(prefix).isdisjoint("{}<>?#"):
-        raise PostroomError(f'{prefix!r} is no prefix to mount at: write a fixed path, such as "/queues"')
+        raise PostroomError(f'{prefix!r} is not a valid prefix: write a fixed path, such as "/queues"')
     return prefix.rstrip("/")
 
 

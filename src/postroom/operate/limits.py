@@ -67,6 +67,10 @@ class LimitChange(Struct, frozen=True):
     action: str
     what: str
 
+    def naming(self, key: str | None) -> str:
+        """Returns ``what`` with the key in it, for the person who has made the change."""
+        return self.what.replace(" a key of ", f" the key {key!r} of ", 1)
+
 
 def rules_of(store: ControlStore, queue: str) -> KeyRules | None:
     """Returns the rules that the application declares, or else those by which workers have last served the queue."""

@@ -49,8 +49,8 @@ class Binding:
             )
             if not (is_async or isinstance(source, Engine | sessionmaker | scoped_session) or _is_flask(source)):
                 raise SettingsError(
-                    f"bind() takes no {type(source).__name__}: pass an engine, a sessionmaker, a scoped session or "
-                    "Flask-SQLAlchemy's db"
+                    f"bind() does not accept {type(source).__name__}: pass an engine, a sessionmaker, a scoped"
+                    " session or Flask-SQLAlchemy's db"
                 )
             if (self._async if is_async else self._sync) is not None:
                 raise SettingsError("bind() takes one database: pass at most one blocking and one async source")

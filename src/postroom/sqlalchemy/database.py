@@ -146,7 +146,7 @@ class SQLAlchemyDatabase:
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         if using is not None:
-            raise PostroomError("using= names a database of Django's; with SQLAlchemy pass connection=session")
+            raise PostroomError("using= names a Django database; with SQLAlchemy pass connection=session")
         operation = QueueOperation.publication(queue, messages, delay)
         uses = self._candidates(operation.describe())
         asked = _joined_only_for_writes(queue, uses)
@@ -251,7 +251,7 @@ class SQLAlchemyDatabase:
 
     def broker_url(self, using: str) -> tuple[str, bool]:
         if using:
-            raise SettingsError(f'the broker "database:{using}" names a database of Django\'s: write "database"')
+            raise SettingsError(f'the broker "database:{using}" names a Django database: write "database"')
         try:
             url = self.binding.url
         except SettingsError as error:
@@ -266,7 +266,7 @@ class SQLAlchemyDatabase:
     def inbox(self, queue: str, using: str | None) -> Inbox:
         if using is not None:
             raise DeclarationError(
-                f"queue {queue!r}: using={using!r} names a database of Django's; leave it out, and the bound "
+                f"queue {queue!r}: using={using!r} names a Django database; leave it out, and the bound "
                 "database is used"
             )
         return SQLAlchemyInbox(queue, self.binding)

@@ -105,20 +105,20 @@ class Frozen:
 @pytest.mark.parametrize(
     ("kind", "body", "found"),
     [
-        (Node, b'{"plain": 1}', "Node.plain is a Plain, which no JSON becomes"),
+        (Node, b'{"plain": 1}', "Node.plain is a Plain, which cannot be decoded from JSON"),
         (Row, b'{"cells": [[1, {}]]}', "Row.cells[…][…] is a Plain"),
         (Point, b'["x"]', "Point.at is a Pattern"),
         (WithNumber, b'{"number": 1}', "WithNumber.number is a Number"),
         (WithShape, b'{"shape": 1}', "WithShape.shape is a Shape"),
-        (list[Arbitrary], b'[{"plain": 1}]', "Arbitrary holds what no JSON becomes"),
+        (list[Arbitrary], b'[{"plain": 1}]', "Arbitrary holds a type that cannot be decoded from JSON"),
         (dict[str, Plain], b'{"a": 1}', "the payload[…] is a Plain"),
         (dict[tuple[int, int], int], b'{"a": 1}', "the payload has keys that are not text or numbers"),
         (dict[bool, int], b'{"true": 1}', "the payload has keys"),
         (set[list[int]], b"[[1]]", "the payload is a set of lists"),
         (frozenset[Mutable], b'[{"number": 1}]', "the payload is a set of lists"),
         (Incomplete, b'{"number": 1}', "Incomplete is not complete: name 'NoSuchType' is not defined"),
-        (Arbitrary, b'{"plain": 1}', "Arbitrary holds what no JSON becomes: IsInstanceSchema"),
-        (Calling, b'{"call": 1}', "Calling holds what no JSON becomes: CallableSchema"),
+        (Arbitrary, b'{"plain": 1}', "Arbitrary holds a type that cannot be decoded from JSON: IsInstanceSchema"),
+        (Calling, b'{"call": 1}', "Calling holds a type that cannot be decoded from JSON: CallableSchema"),
     ],
 )
 def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:

@@ -117,7 +117,7 @@ def test_there_is_a_limit_to_those_that_wait(
 ) -> None:
     monkeypatch.setattr("postroom.brokers.pending.MAX_PENDING", 2)
     waiting = [ask(broker, queue), ask(broker, queue)]
-    with pytest.raises(NotPublished, match="2 requests of this process wait for replies already"):
+    with pytest.raises(NotPublished, match="2 requests of this process are already waiting for replies"):
         ask(broker, queue).result(PATIENCE)
     consumer = site.consumer()
     taken = consumer.take(queue, 2, prefetch=5)

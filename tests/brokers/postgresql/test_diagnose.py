@@ -100,14 +100,14 @@ def test_a_database_that_refuses_writes(site: PostgreSQL, broker: Broker, queue:
 
 def test_a_pooler(site: PostgreSQL, bouncer: PgBouncer) -> None:
     broker = connect(bouncer.address(site.database, site.database))
-    assert "a pooler stands in between" in told(broker)
+    assert "a connection pooler does not forward" in told(broker)
     assert "if that is too slow and your host offers" in told(broker)
-    assert "a pooler" not in told(site.broker())
+    assert "a connection pooler" not in told(site.broker())
 
 
 def test_a_pooler_in_session_mode(site: PostgreSQL, pgbouncer_installed: None) -> None:
     with PgBouncer(site.server, "pool_mode = session") as pooler:
-        assert "a pooler" not in told(connect(pooler.address(site.database, site.database)))
+        assert "a connection pooler" not in told(connect(pooler.address(site.database, site.database)))
 
 
 def test_a_server_with_few_connections_left(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:

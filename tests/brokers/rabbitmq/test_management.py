@@ -170,8 +170,8 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
         return command(node, tmp_path, "doctor", management=node.management_url).stdout
 
     eventually(lambda: "a policy sets message-ttl = 600000" in findings())
-    assert "warning  queue hidden.dead: it is declared otherwise: its x-somebody-elses is 1, not none" in findings()
-    assert "queue hidden: it is declared otherwise" not in findings()
+    assert "warning  queue hidden.dead: it is declared differently: its x-somebody-elses is 1, not none" in findings()
+    assert "queue hidden: it is declared differently" not in findings()
     node.clear_policy("hidden")
     channel.queue_delete("hidden")
     channel.queue_delete("hidden.dead")

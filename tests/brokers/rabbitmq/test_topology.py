@@ -82,7 +82,7 @@ def test_a_queue_that_is_declared_otherwise_is_refused_by_its_difference(
     with pytest.raises(NotPublished) as refused:
         broker.publish(queue, [message()], 0, 30)
     assert difference in str(refused.value)
-    assert "then delete it: Postroom makes it again" in str(refused.value)
+    assert "then delete it: Postroom creates it again" in str(refused.value)
     listed = postroom(rabbit_node, tmp_path, "queues", queue, "--json")
     assert listed.returncode == 1
     assert difference in json.loads(listed.stdout)["queues"][0]["error"]

@@ -43,7 +43,7 @@ def test_bodies_are_whole_on_an_old_sqlite(
 
 def test_a_sqlite_that_is_too_old_is_refused(broker: SQLiteBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sqlite3.sqlite_version_info", (3, 7, 17))
-    with pytest.raises(NotPublished, match=r"takes SQLite 3\.26 or newer"):
+    with pytest.raises(NotPublished, match=r"needs SQLite 3\.26 or newer"):
         broker.publish("q", messages(1), 0, 30)
 
 

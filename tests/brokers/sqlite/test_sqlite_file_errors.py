@@ -44,7 +44,7 @@ def test_a_full_disk_is_said_and_costs_nothing(
     eventually(lambda: broker.figures("q").in_hand == 0, "what was in hand is settled when there is room")
     burying.join()
     assert broker.figures("q").dead == 1
-    eventually(lambda: "goes on" in caplog.text, "the consumer has noticed that there is room")
+    eventually(lambda: "is available again" in caplog.text, "the consumer has noticed that there is room")
     assert caplog.text.count("is full") == 1
 
 

@@ -102,7 +102,7 @@ def test_a_socket_is_made_as_soon_as_it_can_be(
     for _ in range(3):
         assert registration.prepare()[1] is None
         assert not registration.complete()
-    assert caplog.text.count("no socket to be woken by") == 1
+    assert caplog.text.count("the wake-up socket cannot be opened") == 1
     Path(f"{database}{wake.SOCKETS}").unlink()
     assert registration.prepare()[1] is not None
     assert registration.complete()

@@ -175,7 +175,7 @@ def test_a_queue_that_is_deleted_under_its_worker(stage: Stage) -> None:
     connection = pika.BlockingConnection(pika.URLParameters(stage.url))
     connection.channel().queue_delete("plain")
     connection.close()
-    stage.until(lambda: "the queue 'plain' was deleted, with all that waited in it" in stage.log(consumer))
+    stage.until(lambda: "the queue 'plain' was deleted, with all its waiting jobs" in stage.log(consumer))
     stage.publish("plain", {"n": "after"})
     stage.open_gate()
     stage.open_gate("second")

@@ -112,7 +112,7 @@ def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
             "the result is not JSON (there is no JSON for object): return ids, or text and numbers",
         ),
         ("nan", "the result has NaN or infinity, which JSON cannot carry"),
-        ("large", "the result is 1048578 bytes as JSON, and 1048576 are the most: return a reference to it"),
+        ("large", "the result is 1048578 bytes as JSON, and the limit is 1048576: return a reference to it"),
     ):
         with pytest.raises(RequestFailed) as raised:
             ask(do)

@@ -77,7 +77,7 @@ def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
     began = time.monotonic()
     assert simulated.stop(consumer) == 0
     assert 0.5 <= time.monotonic() - began < 0.7
-    assert "info stopping: 1 running has up to 0.5 s to finish\n" in simulated.log()
+    assert "info stopping: 1 running job has up to 0.5 s to finish\n" in simulated.log()
     assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {its}\n")
     (left,) = simulated.broker.peek("plain", 10)
     assert left.id == its
@@ -135,7 +135,7 @@ def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(sta
     assert consumer.wait(PATIENCE) == 1
     assert stage.ns() == [0]
     assert stage.log().count("Postroom itself has been updated") == 1
-    assert "the old code goes on" not in stage.log()
+    assert "the old code keeps running" not in stage.log()
     assert stage.broker.figures("two").ready == (why == "crash")
 
 

@@ -195,7 +195,7 @@ def test_only_a_successful_reload_changes_the_code_of_new_executors(stage):
     occupy(stage, 2)
     write(stage, "1 / 0")
     consumer.send_signal(signal.SIGHUP)
-    stage.until(lambda: "the old code goes on" in stage.log())
+    stage.until(lambda: "the old code keeps running" in stage.log())
     crash(stage)
     assert {each["version"] for each in occupy(stage, 2)} == {1}
     write(stage, version=2)

@@ -35,7 +35,7 @@ def test_each_process_runs_them_once_around_its_workers(stage: Stage, flags: tup
 @pytest.mark.parametrize(
     ("trouble", "reason"),
     [
-        ("fail", "ConnectionRefusedError: the cache is down\n    The lifespan FastAPI has raised this at its start."),
+        ("fail", "ConnectionRefusedError: the cache is down\n    The lifespan FastAPI raised this error at startup."),
         ("hang", "the lifespan FastAPI has not started within 0.2 s"),
     ],
 )

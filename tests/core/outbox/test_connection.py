@@ -219,7 +219,7 @@ def test_without_the_tables_nothing_is_published(database: Database, jobs: Queue
             connection.rollback()
             assert str(caught.value) == (
                 "the database of connection= has no outbox, so nothing was enqueued: "
-                "make its tables with `postroom relay --create-tables`"
+                "create its tables with `postroom relay --create-tables`"
             )
 
 
@@ -260,8 +260,8 @@ def test_what_is_no_connection(jobs: Queue[Any], wrong: Callable[[], Any], named
     with pytest.raises(PostroomError) as caught:
         queue_json_publish(jobs, 1, connection=wrong())
     assert str(caught.value) == (
-        f"connection= takes no {named}, but a connection of {SUPPORTED}, or SQLAlchemy's Connection or Session. "
-        "The async functions also take their async forms, and asyncpg's"
+        f"connection= does not accept {named}: pass a connection of {SUPPORTED}, or SQLAlchemy's Connection or"
+        " Session. The async functions also take their async forms, and asyncpg's"
     )
 
 

@@ -71,7 +71,7 @@ def test_by_name(invites: Queue[Invite], sent: Sent) -> None:
         queue_json_publish("test_invite", {})
     with pytest.raises(WrongPayload, match="missing required field `email`"):
         queue_json_publish("test_invites", {})
-    with pytest.raises(UnknownQueue, match="Invite'> is no queue: give a job, a Queue, or the name of one"):
+    with pytest.raises(UnknownQueue, match="Invite'> is not a queue: give a job, a Queue, or the name of one"):
         queue_json_publish(Invite, Invite("a@x"))  # type: ignore[arg-type]
     assert len(sent) == 1
 

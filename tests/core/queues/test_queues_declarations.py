@@ -95,7 +95,9 @@ def test_a_worker_in_the_place_of_its_queue() -> None:
 
     def send(event: dict[str, Any]) -> None: ...
 
-    with pytest.raises(DeclarationError, match=r"was given .*send, which is no queue: write @assign_queue\(QUEUE\)"):
+    with pytest.raises(
+        DeclarationError, match=r"was given .*send, which is not a queue: write @assign_queue\(QUEUE\)"
+    ):
         assign_queue(send)  # type: ignore[arg-type]
     assert registry.assignments() == {}
 
@@ -258,7 +260,7 @@ class Entry:
 
 
 def test_an_order_is_by_a_field_that_exists() -> None:
-    with pytest.raises(DeclarationError, match=r"'ledger'.*'acount', which is no field .*did you mean 'account'"):
+    with pytest.raises(DeclarationError, match=r"'ledger'.*'acount', which is not a field .*did you mean 'account'"):
         Queue("ledger", Entry, order_by="acount")
     with pytest.raises(DeclarationError, match="give a field's name, a tuple of names, or a function"):
         Queue("ledger", Entry, order_by=7)  # type: ignore[call-overload]
@@ -366,9 +368,9 @@ def test_an_annotation_that_names_nothing() -> None:
         ({"total_limit": 0}, "total_limit is 0, it must be at least 1"),
         ({"total_rate": "fast"}, "total_rate is 'fast'"),
         ({"limit": 1, "total_limit": 2}, "both count the whole queue"),
-        ({"limit": 1, "limit_by": "acount"}, "limit_by is 'acount', which is no field of its payload"),
+        ({"limit": 1, "limit_by": "acount"}, "limit_by is 'acount', which is not a field of its payload"),
         ({"unique_by": "account", "order_by": "account"}, "leave out unique_by"),
-        ({"unique_by": "acount"}, "unique_by is 'acount', which is no field of its payload"),
+        ({"unique_by": "acount"}, "unique_by is 'acount', which is not a field of its payload"),
         ({"fair_by": str, "limit_by": "account", "limit": 1}, "leave out fair_by"),
         ({"debounce": 5}, "give unique_by= too"),
         ({"keep": "first"}, "give unique_by= too"),

@@ -160,7 +160,7 @@ def test_nothing_waits_in_tables_that_are_gone(
     session.commit()
     mended.set()
     its.settle("sick", PATIENCE)
-    assert "what was committed for sick is left where it is" in caplog.text
+    assert "the committed jobs for sick stay in the outbox" in caplog.text
     assert "published again" not in caplog.text
 
 

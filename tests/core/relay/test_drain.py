@@ -430,11 +430,11 @@ def test_large_events_are_not_all_held_at_once(
 
 def test_a_database_without_the_tables(jobs: Queue[int], database: Server) -> None:
     mine = opened(database)
-    with pytest.raises(OutboxError, match=r"'shop': no tables; make them: `manage\.py migrate"):
+    with pytest.raises(OutboxError, match=r"'shop': no tables; create them: `manage\.py migrate"):
         mine.queues()
     mine.close()
     session = database.connect()
-    with pytest.raises(OutboxError, match="nothing was enqueued: make its tables with `postroom relay --create-t"):
+    with pytest.raises(OutboxError, match="nothing was enqueued: create its tables with `postroom relay --create-t"):
         queue_json_publish(jobs, 1, connection=session)
     session.close()
 

@@ -88,7 +88,7 @@ def test_what_is_wrong_with_one_queue_keeps_no_other(
         queue_json_publish(Queue("a", int), 2, connection=session)
         session.commit()
         eventually(lambda: bodies(broker, "a") == [b"2"])
-    assert "outbox shop: the jobs for a are waiting: row 1 of postroom_outbox is none of Postroom's" in caplog.text
+    assert "outbox shop: the jobs for a are waiting: row 1 of postroom_outbox is not a valid job" in caplog.text
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
@@ -170,7 +170,7 @@ def test_tables_may_be_made_while_it_runs(
     broker: MemoryBroker, jobs: Queue[int], database: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     with relaying(source(database)):
-        eventually(lambda: "no tables; make them" in caplog.text)
+        eventually(lambda: "no tables; create them" in caplog.text)
         outbox = opened(database)
         outbox.create_tables()
         session = database.connect()
@@ -205,7 +205,7 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
     with relaying(Source("away", hangs), source(database)):
         eventually(lambda: bodies(broker, "jobs"))
     answer.set()
-    assert "postroom-relay-away has not ended in 0.2 s, and is left" in caplog.text
+    assert "postroom-relay-away has not ended in 0.2 s, and is abandoned" in caplog.text
 
 
 @pytest.mark.medium

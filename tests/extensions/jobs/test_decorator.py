@@ -212,13 +212,13 @@ def with_yield():
 @pytest.mark.parametrize(
     ("function", "options", "reason"),
     [
-        (with_connection, {}, "with_connection.connection is a Connection, which no JSON becomes"),
+        (with_connection, {}, "with_connection.connection is a Connection, which cannot be decoded from JSON"),
         (with_star, {}, "variadic positional parameter 'ids'"),
         (with_unknown_name, {}, "name 'Missing' is not defined"),
         (with_yield, {}, "is a generator"),
         (with_argument, {"every": "1h"}, "has a schedule, which passes no arguments"),
         (with_argument, {"max_attempt": 3}, "has no option 'max_attempt'.*max_attempts"),
-        (with_argument, {"order_by": "month"}, "no field of its payload"),
+        (with_argument, {"order_by": "month"}, "not a field of its payload"),
         (Address, {}, "write @job above a function"),
     ],
 )
@@ -247,7 +247,7 @@ def test_a_job_stands_for_its_queue(postroom):
     assert postroom.published(welcome) == [{"user_id": 7}]
     assert event_status(welcome, event_id).state == "ready"
     assert cancel_event(welcome, event_id) is True
-    with pytest.raises(UnknownQueue, match="is no queue: give a job, a Queue, or the name of one"):
+    with pytest.raises(UnknownQueue, match="is not a queue: give a job, a Queue, or the name of one"):
         event_status(print, event_id)
 
 

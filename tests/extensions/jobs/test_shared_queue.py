@@ -175,7 +175,7 @@ def plain() -> None: ...
     (lambda: job("star", queue="github")(plain), "two jobs named 'star'"),
     (lambda: job(queue=Queue("unique", unique_by="id"))(plain), "would let one job replace another"),
     (lambda: job(queue=Queue("typed", int))(plain), "declare the queue without a type"),
-    (lambda: job("a", queue=Queue("keyed", limit=1, limit_by="id"))(lambda other: None), "which is no field"),
+    (lambda: job("a", queue=Queue("keyed", limit=1, limit_by="id"))(lambda other: None), "which is not a field"),
     (lambda: job(queue=job("own")(lambda: None).queue)(plain), "has a handler already"),
     (lambda: assign_queue("github")(lambda event: None), "has a handler already"),
     (lambda: job(Queue("first"))(plain), r"to share a queue, write @job\(queue=…\)"),

@@ -351,7 +351,7 @@ def test_mistakes_say_what_to_do(postroom):
     assert attempts == [1]
     with pytest.raises(WrongPayload, match="a chunk of output is not JSON"):
         write_output(object())
-    with pytest.raises(PostroomError, match="is no position"):
+    with pytest.raises(PostroomError, match="is not a position"):
         kept.output("any", after="1; DROP")
 
 

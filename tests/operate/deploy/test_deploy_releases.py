@@ -64,7 +64,7 @@ def test_a_worker_survives_a_broken_release_and_the_deletion_of_its_first(tmp_pa
         assert site.mail(log) == 1
         site.add_release()
         shutil.rmtree(site.current / "venv")
-        reload(worker, log, expected="the old code goes on")
+        reload(worker, log, expected="the old code keeps running")
         assert site.mail(log) == 1
         assert Path(f"/proc/{worker.pid}/cwd").resolve().name == "1"
         site.add_release()

@@ -236,7 +236,7 @@ def test_a_flow_runs_again_from_a_step(postroom: Room, state: str) -> None:
     rewind_flow("shop", event, second)
     assert (flows.what(found(event)), set(steps(event))) == ("about to continue", {"wait_for address", first})
     assert broker().figures("shop").dead == 0
-    with pytest.raises(PostroomError, match="gone on meanwhile"):
+    with pytest.raises(PostroomError, match="moved on in the meantime"):
         flows.rewind_to_step(broker(), "shop", event, first, before.since)
     postroom.drain()
     assert [number for number, _ in keys] == [1, 2, 3, 2, 3]

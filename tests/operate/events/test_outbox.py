@@ -242,7 +242,7 @@ def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
     shop.file.unlink()
     result = sees(shop, "--cron", str(state))
     assert result.status == 1
-    assert "no tables; make them" in result.out
+    assert "no tables; create them" in result.out
     assert "[no-tables]" in result.out
     assert "|1|WARNING|POSTROOM OUTBOX WARNING" in state.read_text()
     shop.file.unlink()

@@ -48,7 +48,7 @@ def test_a_healthy_set_up(project: Project) -> None:
     else:
         assert "RabbitMQ 3." in _about(findings, "host 127.0.0.1")["what"] or "RabbitMQ 4." in str(findings)
         assert "guest:guest" not in str(findings)
-        assert "password" in _about(findings, "stands in its URL")["what"]
+        assert "password" in _about(findings, "is in its URL")["what"]
 
 
 @pytest.mark.medium

@@ -34,7 +34,7 @@ def test_one_silent_queue_does_not_hide_the_others() -> None:
     found = {state.queue: state for state in list_queues(Patchy("memory://patchy"), [], []).queues}
     missing, silent, there = found["missing"], found["silent"], found["there"]
     assert there.figures is not None
-    assert _row(missing, None, Bounds())[-1] == "not made yet"
+    assert _row(missing, None, Bounds())[-1] == "not created yet"
     assert missing.error is None
     assert _row(silent, None, Bounds())[-1] == "no answer within 10 seconds"
 

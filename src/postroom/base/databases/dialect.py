@@ -132,7 +132,7 @@ def dialect_of(connection: Any) -> Dialect:
     if driver is None:
         kind = type(connection)
         raise PostroomError(
-            f"{kind.__module__}.{kind.__qualname__} is no connection that an outbox is known for: {SUPPORTED}"
+            f"{kind.__module__}.{kind.__qualname__} is not a connection that the outbox supports: {SUPPORTED}"
         )
     module = import_module(driver)
     return Dialect(_VENDORS[driver], "?" if module.paramstyle == "qmark" else "%s", module.Error)
@@ -141,5 +141,5 @@ def dialect_of(connection: Any) -> Dialect:
 def vendor_of(dialect: str) -> str:
     """Returns Postroom's name for one of SQLAlchemy's dialects. Raises PostroomError if it is not supported."""
     if dialect not in SQLALCHEMY_VENDORS:
-        raise PostroomError(f"Postroom has no tables for {dialect}, but for {SUPPORTED}")
+        raise PostroomError(f"Postroom has no tables for {dialect}, only for {SUPPORTED}")
     return SQLALCHEMY_VENDORS[dialect]

@@ -227,6 +227,7 @@ class ConsumerReport(Struct, frozen=True):
     unfinished: list[str] | None = (
         None  # on request, the ids of the events that it holds and the ticks it has delayed
     )
+    declared_by: str = ""  # a ``DeclaredBy``, possibly of a later release, while there is a ``bottleneck``
 
     @property
     def started(self) -> int:

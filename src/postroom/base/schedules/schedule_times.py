@@ -248,5 +248,5 @@ def _checked(given: Schedule) -> Schedule:
             f'cron({given.cron!r}): {error}; write minute, hour, day, month and weekday, such as "0 7 * * mon"'
         ) from None
     except StopIteration:
-        raise DeclarationError(f"cron({given.cron!r}) names no time that ever comes") from None
+        raise DeclarationError(f"cron({given.cron!r}) never matches a date") from None
     return schedule

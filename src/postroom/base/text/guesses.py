@@ -117,8 +117,12 @@ FLAGS: Final = _by_guess(
         "postroom worker GROUP": "--group",
         "postroom worker --exclude NAME": "--exclude-queues -X",
         "--app MODULE, or nothing with manage.py": "-A",
-        "worker_max_tasks_per_child in Celery's settings, or @job(recycle_events=…)": "--max-tasks-per-child",
-        "worker_max_memory_per_child in Celery's settings, or @job(recycle_memory=…)": "--max-memory-per-child",
+        "worker_max_tasks_per_child in Celery's settings, or recycle_events= without Celery": (
+            "--max-tasks-per-child"
+        ),
+        "worker_max_memory_per_child in Celery's settings, or recycle_memory= without Celery": (
+            "--max-memory-per-child"
+        ),
         "nothing instead, because every worker enqueues the scheduled jobs": "--beat -B --with-scheduler",
     }
 )

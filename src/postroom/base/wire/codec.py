@@ -199,7 +199,7 @@ class Codec(Generic[P]):
         except NameError as error:
             raise DeclarationError(
                 f"{name_of(type)} cannot be a payload type: {error}; annotations are read when the queue is "
-                "declared, so what they name must be imported, not for type checkers alone"
+                "declared, so what they name must be imported outside `if TYPE_CHECKING`"
             ) from error
 
     def encode(self, queue: str, payload: Any) -> bytes:
@@ -292,7 +292,7 @@ class Codec(Generic[P]):
             return self._validate_objects(encryption.with_secret_objects(data))
         except BadBody as error:
             raise BadBody(
-                f"it has a secret where the annotation is no secret type: annotate that place with one ({error})"
+                f"it has a secret where the annotation is not a secret type: annotate that place with one ({error})"
             ) from None
 
     def _validate_objects(self, data: Any) -> P:

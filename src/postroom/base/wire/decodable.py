@@ -46,8 +46,8 @@ def _of_kind(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
         return
     seen.add(id(kind))
     if isinstance(kind, kinds.CustomType) and not _comes_from_json(kind.cls):
-        advice = "take a type of JSON, such as str, and make it where it is used"
-        yield f"{where} is a {name_of(kind.cls)}, which no JSON becomes; {advice}"
+        advice = "use a JSON type, such as str, and build the object where it is used"
+        yield f"{where} is a {name_of(kind.cls)}, which cannot be decoded from JSON; {advice}"
     if isinstance(kind, kinds.DictType) and _is_no_key(kind.key_type):
         yield f"{where} has keys that are not text or numbers, which JSON cannot have"
     if isinstance(kind, kinds.SetType | kinds.FrozenSetType) and _is_unhashable(kind.item_type):
@@ -96,6 +96,6 @@ def _of_pydantic(model: Any) -> str:
     except errors.PydanticInvalidForJsonSchema as error:
         text = str(error).partition("\n")[0]
         if "IsInstanceSchema" in text or "CallableSchema" in text:
-            return f"{name} holds what no JSON becomes: {text.partition('core_schema.')[2]}"
+            return f"{name} holds a type that cannot be decoded from JSON: {text.partition('core_schema.')[2]}"
         # Other types have no JSON schema, but may still be decodable.
     return ""

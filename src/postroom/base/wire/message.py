@@ -152,7 +152,9 @@ def check_headers(queue: str, headers: Mapping[str, object]) -> None:
             )
         size += 10 + _length(name) + _length(str(value))
     if size > MAX_HEADERS_BYTES:
-        raise PostroomError(f"the headers for queue {queue!r} take {size} bytes, {MAX_HEADERS_BYTES} are the most")
+        raise PostroomError(
+            f"the headers for queue {queue!r} take {size} bytes, and the limit is {MAX_HEADERS_BYTES}"
+        )
 
 
 def is_header(value: object) -> bool:

@@ -44,7 +44,7 @@ def check_result(returned: object, body: bytes, max_bytes: int, subject: str = "
         raise WrongReply(f"{subject} has NaN or infinity, which JSON cannot carry")
     if len(body) > max_bytes:
         raise WrongReply(
-            f"{subject} is {len(body)} bytes as JSON, and {max_bytes} are the most: return a reference to it"
+            f"{subject} is {len(body)} bytes as JSON, and the limit is {max_bytes}: return a reference to it"
         )
 
 
@@ -58,7 +58,7 @@ def returned(queue: str, reply: Reply) -> object:
     try:
         value = with_secret_objects(parse(reply.body)) if MARKER in reply.body else parse(reply.body)
     except BadBody as bad:
-        sentence = f"the reply to a request of queue {queue!r} is no JSON: {bad}"
+        sentence = f"the reply to a request of queue {queue!r} is not JSON: {bad}"
         raise RequestFailed(sentence, "BadBody", str(bad)) from bad
     name = h.text(reply.headers, h.ERROR)
     if not name:

@@ -121,8 +121,7 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
         ),
         (
             not can_listen(connection),
-            "a pooler stands in between and passes no notifications on: an idle worker finds a new job up to a"
-            " second later",
+            "a connection pooler does not forward notifications: an idle worker finds a new job up to a second later",
             "if that is too slow and your host offers a direct connection or session mode, give workers that URL",
         ),
     )
@@ -148,12 +147,12 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
             yield Finding.warning(
                 "tables",
                 f"the schema {server.schema} has none yet, so no worker uses it and no queue was checked",
-                "the first use makes them; if workers already run, give this command their settings",
+                "they are created on first use; if workers already run, give this command their settings",
             )
         else:
             create = f'CREATE SCHEMA {schema} AUTHORIZATION "{user}"'
             yield Finding.problem(
-                "tables", f"this role may not make the schema {server.schema}", f"let an administrator run {create}"
+                "tables", f"this role may not create the schema {server.schema}", f"let an administrator run {create}"
             )
         return False
     if not all(usable.values()):
@@ -245,6 +244,6 @@ def risks(server: Server) -> Iterator[tuple[str, Finding]]:
     if password and password in (*_DEFAULT_PASSWORDS, options.get("user")):
         yield risk(
             "postroom.W009",
-            f"the password of {options.get('user', 'this account')} is one that everybody tries",
+            f"the password of {options.get('user', 'this account')} is easy to guess",
             "give it another one (ALTER ROLE … PASSWORD …)",
         )

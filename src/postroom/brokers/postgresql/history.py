@@ -110,7 +110,7 @@ class PostgreSQLSegments:
         if segments and self._is_bloated(size * REFUSE_FROM):
             raise BrokerError(
                 f"the history in {self.where} would outgrow history_size, because its deleted rows are not vacuumed:"
-                " end the transaction that has been open for long, which postroom doctor names"
+                " end the transaction that has been open for a long time, which postroom doctor names"
             )
         values = (
             *_columns(segments),

@@ -347,7 +347,7 @@ def make(connection: "Connection") -> None:
         how = "ALTER SCHEMA {} OWNER TO" if there else "CREATE SCHEMA {} AUTHORIZATION"
         said = str(error).partition("\n")[0]  # the context quotes the statement
         raise BrokerError(
-            f"{server.shown}: this role may not make or upgrade Postroom's tables ({said}). Unless a migration runs"
+            f"{server.shown}: this role may not create or upgrade Postroom's tables ({said}). Unless a migration runs"
             f" what `postroom sql --role {user}` prints, an administrator of the database must run:"
             f' {how.format(schema)} "{user}"'
         ) from error

@@ -329,7 +329,7 @@ class RabbitMQBroker(Broker):
             self._ask_management_after = time.monotonic() + MANAGEMENT_RETRY_DELAY
             if str(error) != self._management_failed:
                 self._management_failed = str(error)
-                _management_log.warning("%s; going on with what AMQP tells", error)
+                _management_log.warning("%s; continuing with the numbers that AMQP provides", error)
             return None
         if self._management_failed:
             self._management_failed = ""

@@ -26,7 +26,7 @@ QUORUM: Final[dict[str, Any]] = {
     "x-queue-leader-locator": "balanced",
 }
 
-HOW_TO_REPLACE: Final = "move its jobs away with RabbitMQ's shovel, then delete it: Postroom makes it again"
+HOW_TO_REPLACE: Final = "move its jobs away with RabbitMQ's shovel, then delete it: Postroom creates it again"
 
 _DIFFERENCE = re.compile(r"inequivalent arg '([^']+)' for .*: received (.+) but current is (.+) \(406\)$")
 _QUEUE_LIMIT = re.compile(r"queue limit in vhost '(.*)' \((\d+)\) is reached")

@@ -150,7 +150,7 @@ def leaders(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[N
             return  # the doctor's next question will say why
         except BrokerError as error:
             remedy = (
-                "start the RabbitMQ nodes that are down; if none is, delete the queue, and Postroom makes it again:"
+                "start the RabbitMQ nodes that are down; if none is, delete the queue, and Postroom creates it again:"
                 " what was in it is lost"
             )
             yield Finding.problem(f"queue {queue}", str(error), remedy)
@@ -234,7 +234,7 @@ def _differences(declaration: Declaration, wanted: dict[str, Any], found: dict[s
         if wanted.get(name) != found.get(name):
             yield Finding.warning(
                 f"queue {declaration.name}",
-                f"it is declared otherwise: its {name} is {_shown(found, name)}, not {_shown(wanted, name)}",
+                f"it is declared differently: its {name} is {_shown(found, name)}, not {_shown(wanted, name)}",
                 HOW_TO_REPLACE,
             )
 

@@ -138,7 +138,7 @@ class Management:
         try:
             return json.loads(body)
         except ValueError as error:
-            raise self._error("answers something else than JSON") from error
+            raise self._error("does not answer with JSON") from error
 
     def _connection(self) -> http.client.HTTPConnection:
         host, port = self._endpoint

@@ -85,7 +85,7 @@ class _RequestSender(Sender):
             for item in self._asked_by(confirms):
                 why = (
                     f"no reply can come to the request {item.id} of queue {item.call.queue!r}, which may have run: "
-                    f"the channel to RabbitMQ is gone ({reason}); ask again where that does no harm"
+                    f"the channel to RabbitMQ is gone ({reason}); retry only if running it twice is harmless"
                 )
                 self._pending.fail(item.id, NoReply(why))
             settle(reason)

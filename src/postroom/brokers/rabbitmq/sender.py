@@ -207,7 +207,7 @@ class Sender:
                 queue.waiting.appendleft(part)
                 self._schedule(queue)
             self._connection = None
-            self._loop.call_soon_threadsafe(connection.abort, "its socket takes nothing any more")
+            self._loop.call_soon_threadsafe(connection.abort, "its socket accepts no more data")
 
     def _is_open(self, queue: _Queue, call: Call) -> bool:
         channel = queue.channel
@@ -447,7 +447,7 @@ class Sender:
             call.settle(
                 item,
                 FAILED,
-                "RabbitMQ has no such queue: it was deleted, or this account may not make it (postroom declare)",
+                "RabbitMQ has no such queue: it was deleted, or this account may not create it (postroom declare)",
             )
         else:  # the queue or its binding was deleted: declare it again, once
             item.returned = False

@@ -491,14 +491,14 @@ class RabbitMQSession(Session):
             for _ in range(5):
                 if await channel.connection.counts(subscription.queue) is None:
                     log.warning(
-                        "%s: the queue %r was deleted, with all that waited in it; it is declared again",
+                        "%s: the queue %r was deleted, with all its waiting jobs; it is declared again",
                         self.name,
                         subscription.queue,
                     )
                     break
                 await asyncio.sleep(0.02)  # RabbitMQ 4 ends the subscription some milliseconds before the queue goes
         except BrokerError as error:
-            self._warn_once(f"the queue {subscription.queue!r} cannot be looked for: {error}")
+            self._warn_once(f"the queue {subscription.queue!r} cannot be looked up: {error}")
         self._try_later(subscription)
 
     # Queues whose events have keys
@@ -527,7 +527,7 @@ class RabbitMQSession(Session):
                     async with self._turns_of(main) if share.must_join else nullcontext():
                         await share.rebalance(connection)
                 except BrokerError as error:
-                    self._warn_once(f"the shards of {main.queue!r} cannot be shared out: {error}")
+                    self._warn_once(f"the shards of {main.queue!r} cannot be distributed: {error}")
                     if share is not None and share.unresponsive and share not in self._probed:
                         self._probed.add(share)
                         self._background.start(self._wait_for_members(topology.members(main.queue), share))

@@ -153,7 +153,9 @@ async def _free(connection: Connection) -> None:
     await channel.call("exchange_delete", exchange=SINCE_START)
     await declare_all(connection, [delays.FREED])
     if missing:
-        log.warning("delayed jobs of queues that do not exist stopped others, and wait apart: %s", sorted(missing))
+        log.warning(
+            "delayed jobs of queues that do not exist blocked others, and were set aside: %s", sorted(missing)
+        )
 
 
 @asynccontextmanager

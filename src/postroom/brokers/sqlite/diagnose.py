@@ -59,7 +59,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
         yield Finding.warning(
             "file",
             f"{path} does not exist yet, so no worker uses it and no queue was checked",
-            "the first use makes it; if workers already run, give this command their setting broker",
+            "it is created on first use; if workers already run, give this command their setting broker",
         )
         return False
     if not os.access(path, os.R_OK | os.W_OK):
@@ -116,7 +116,8 @@ def _content(path: Path) -> Iterator[Finding]:
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_INTERRUPT:
             yield Finding.ok(
-                "file", f"{path} is too large to be checked whole in {CHECK_TIMEOUT:.0f} s; so far it is sound"
+                "file",
+                f"{path} is too large to be checked completely in {CHECK_TIMEOUT:.0f} s; no damage was found so far",
             )
         else:
             yield Finding.problem("file", f"{path} cannot be checked: {error}")
@@ -142,7 +143,7 @@ def _content(path: Path) -> Iterator[Finding]:
         yield Finding.warning(
             "file",
             f"{log} has grown to {log.stat().st_size >> 20:,} MiB",
-            f"some process reads for long: lsof {path}",
+            f"a process keeps a read transaction open: lsof {path}",
         )
 
 

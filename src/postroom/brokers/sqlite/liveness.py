@@ -78,7 +78,9 @@ class Registration:
                 self.socket.close()
             self.socket = wake.WakeSocket(self._path)
             if self.socket.trouble and not known:
-                log.warning("no socket to be woken by (%s): new jobs are seen within 0.5 s", self.socket.trouble)
+                log.warning(
+                    "the wake-up socket cannot be opened (%s): new jobs are seen within 0.5 s", self.socket.trouble
+                )
         return self._lock.name, self.socket.address
 
     def enter(self, connection: sqlite3.Connection) -> int:

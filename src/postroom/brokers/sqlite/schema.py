@@ -223,7 +223,7 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
     if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         needed = ".".join(map(str, OLDEST_SQLITE))
         raise BrokerError(
-            f"{path} cannot be used: it takes SQLite {needed} or newer, and this Python has {sqlite3.sqlite_version}"
+            f"{path} cannot be used: it needs SQLite {needed} or newer, and this Python has {sqlite3.sqlite_version}"
         )
     for pragma in (
         "synchronous = FULL",

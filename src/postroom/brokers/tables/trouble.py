@@ -37,5 +37,5 @@ class Trouble:
     def over(self, database: str) -> None:
         """Ends the series of failures, and logs the recovery if a failure was logged."""
         if self._logged:
-            self.log.warning("work with %s goes on", database)
+            self.log.warning("%s is available again", database)
         self._since, self._logged = None, ""

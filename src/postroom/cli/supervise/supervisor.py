@@ -100,7 +100,7 @@ class Supervisor:
             text = f"{how} after {lasted:.1f} s; it is started again in {delay:.1f} s"
             if failures % CRASH_LOOP == 0:
                 text += (
-                    f"\nit has not lasted {HEALTHY_AFTER:.0f} s in {failures} attempts; what it printed says why."
+                    f"\nit has not lasted {HEALTHY_AFTER:.0f} s in {failures} attempts; its output says why."
                     f" Its command is {' '.join(program.command)}"
                 )
             for line in text.splitlines():

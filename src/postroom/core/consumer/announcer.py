@@ -58,4 +58,4 @@ class Announcer:
         answer = await self._executor.answer()
         self._executor.is_announcing = False
         for problem in answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]:
-            log.error("the application has failed when it was told that its worker is %s:\n%s", moment, problem)
+            log.error("the application failed when it was told that its worker is %s:\n%s", moment, problem)

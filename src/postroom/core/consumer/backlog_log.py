@@ -40,7 +40,9 @@ class BacklogLog:
             await asyncio.sleep(CHECK_INTERVAL)
             for queue in await self._with_backlog(self._due_queues()):
                 self._quiet_until[queue] = time.monotonic() + REPEAT_INTERVAL
-                reason = bottlenecks.explain(queue.capacity.bottleneck, queue.capacity.slots)
+                reason = bottlenecks.explain(
+                    queue.capacity.bottleneck, queue.declaration.declared_by, queue.capacity.slots
+                )
                 log.info("the backlog of %s is held back: %s", queue.name, reason)
 
     def _due_queues(self) -> list[QueueState]:

@@ -99,7 +99,7 @@ class BurialHooks:
                 return
             if answer is not None:
                 for error in answer.errors:
-                    log.error("%s: a function of on_buried has raised:\n%s", name(event), error)
+                    log.error("%s: an on_buried function raised an error:\n%s", name(event), error)
                 return
         log.error("%s: on_buried has not finished, because its process ended %d times", name(event), MAX_TRIES)
 

@@ -64,7 +64,7 @@ def _unnamed(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
         return declared.queues
     shared = [queue for queue in declared.queues if not queue.dedicated]
     if not shared:
-        raise DeclarationError("every queue is declared dedicated=True: run each by process_queue --queue Q")
+        raise DeclarationError("every queue is declared dedicated=True: start a worker for each with --queue Q")
     return shared
 
 

@@ -283,7 +283,7 @@ class Consumer:
         log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._deliveries.queues), MAX_LOGGED_QUEUES))
         dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
         if self._options.queues.only_shared and dedicated:
-            log.info("left to a process_queue of their own, as they are dedicated: %s", dedicated)
+            log.info("these queues are dedicated, so each needs a worker of its own: %s", dedicated)
         # By default, the garbage collector would scan the prefetched events again and again.
         gc.freeze()
         gc.set_threshold(10_000, 10, 10)
@@ -380,7 +380,7 @@ class Consumer:
         patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
         log.info(
             "stopping: %s",
-            f"{running} running {'has' if running == 1 else 'have'} {patience} to finish"
+            f"{running} running {'job has' if running == 1 else 'jobs have'} {patience} to finish"
             if running
             else "nothing is running",
         )

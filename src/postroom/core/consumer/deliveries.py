@@ -263,7 +263,7 @@ class Deliveries:
         self._recoveries.report_lost_deliveries()
 
     def on_pause(self, queue: str) -> None:
-        log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
+        log.warning("%s is paused; to resume: postroom resume %s", queue, queue)
         self.holds.forget(self.queues[queue])
         self.queues[queue].subscription.paused = True
         self.settlement.give_back(self.queues[queue].withdraw())

@@ -7,6 +7,8 @@ from functools import partial
 from typing import Final, Protocol
 
 from postroom.base.policy.main_thread import wants_main_thread
+from postroom.base.text.advice import OWN_EXECUTOR, advise
+from postroom.core.executor.protocol import QueueDeclaration
 
 from .choice import in_short
 from .executor_process import ExecutorProcess
@@ -21,6 +23,7 @@ SLOW_START: Final = 10.0  # seconds after which a handler that is still starting
 class Pool(Protocol):
     """The part of ``ExecutorPool`` that ``HandlerStarts`` uses."""
 
+    declarations: list[QueueDeclaration]
     serving: bool
     stopping: bool
 
@@ -60,7 +63,8 @@ class HandlerStarts:
         if not others or executor.is_quarantine or executor.starting not in self._pool.names:
             log.warning("%s", text)
         else:
-            log.warning("%s, and holds up %s. Declare it with dedicated=True", text, in_short(others))
+            kinds = [queue.declared_by for queue in self._pool.declarations if queue.name == executor.starting]
+            log.warning("%s, and holds up %s%s", text, in_short(others), advise(OWN_EXECUTOR, kinds))
 
     def died(self, executor: ExecutorProcess, reason: str) -> None:
         """Treats the death as an error of the handler that was starting, or of all handlers if none was."""

@@ -213,7 +213,7 @@ class InlineConsumer:
     def buried(self, event: Delivery, errors: list[BaseException]) -> None:
         """Logs the exceptions that the ``on_buried`` hooks raised for this event."""
         for error in errors:
-            log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
+            log.error("%s: an on_buried function raised an error", name(event), exc_info=error)
 
     def start(self, queue: str) -> OutcomeReport:
         """Starts the lifespans and the queue's handler, and returns the handler's ``OutcomeReport``. Exceptions from

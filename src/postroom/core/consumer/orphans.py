@@ -152,7 +152,7 @@ class OrphanReporter:
             await asyncio.to_thread(Stream(self._broker, STREAM, Report).append, report, PUBLISH_TIMEOUT)
         except PostroomError as error:
             if not self._failing:
-                text = "the stream %s cannot be written, so other workers may take this one's tasks for lost: %s"
+                text = "the stream %s cannot be written, so other workers may treat this one's tasks as lost: %s"
                 log.warning(text, STREAM, error)
             self._failing = True
             return False
@@ -228,7 +228,9 @@ class Orphans:
             try:
                 await Stream(self._broker, STREAM, Report).follow(self._on_report, STREAM_RETENTION)
             except PostroomError as error:
-                log.warning("the stream %s cannot be read, so running tasks may be taken for lost: %s", STREAM, error)
+                log.warning(
+                    "the stream %s cannot be read, so running tasks may be treated as lost: %s", STREAM, error
+                )
             await asyncio.sleep(HEARTBEAT_INTERVAL)
 
     def _on_report(self, record: Record[Report]) -> None:

@@ -220,7 +220,9 @@ class Placement:
                 raise
             self._executors.release.go_back()
             if not isinstance(error, Updated):
-                log.error("the new code cannot start, and the old code goes on until the next reload:\n%s", error)
+                log.error(
+                    "the new code cannot start, and the old code keeps running until the next reload:\n%s", error
+                )
             return
         self._executors.release.keep()
         self._take_over(fresh, template)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from itertools import chain
 from typing import Protocol
 
+from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, advise
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .blocked_loop import BLOCKS_LOOP, BlockedLoop
@@ -57,8 +58,9 @@ class Separation:
                 executor.end()  # It is the pool's only queue, so it will have the next executor to itself.
             return
         log.warning(
-            "%s is not thread-safe, so each of its jobs gets a process to itself. Declare it with thread_safe=False",
+            "%s is not thread-safe, so each of its jobs gets a process to itself%s",
             name,
+            advise(OWN_PROCESS, [queue.declaration.declared_by]),
         )
         for member in self._members.copy():
             if member.workload.done[name] or member.workload.load.get(name):
@@ -93,8 +95,9 @@ class Separation:
             return
         log.warning(
             "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
-            " its own. Move blocking calls into asyncio.to_thread, or declare their jobs with dedicated=True",
+            " its own. Move blocking calls into asyncio.to_thread%s",
             ", ".join(names),
+            advise(OWN_EXECUTOR, [queue.declared_by for queue in async_queues if queue.name in names]),
         )
         own_names = [name for name in names if name in pool.names]
         leaving = own_names[: len(pool.declarations) - 1]  # The pool keeps at least one queue.

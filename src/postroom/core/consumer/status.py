@@ -194,6 +194,7 @@ class Status:
             slots = min(slots, limited.at_once)
         elif backlog is not None and backlog.total is not None and backlog.total.at_once:
             slots = min(slots, backlog.total.at_once)
+        bottleneck = self._bottleneck(queue, len(by_queue.get(queue.name, ())))
         report = ConsumerReport(
             consumer=self._name,
             queue=queue.name,
@@ -222,7 +223,8 @@ class Status:
             batched=self._batched(queue) if running and queue.is_batch else 0,
             occupants=[] if running else self._occupants(queue, pool, by_queue),
             commonest_name=self._commonest_name(queue, running),
-            bottleneck=self._bottleneck(queue, len(by_queue.get(queue.name, ()))),
+            bottleneck=bottleneck,
+            declared_by=queue.declaration.declared_by if bottleneck else "",
             keys=backlog,
             held_for=self._holds.seconds_left(queue),
         )

@@ -171,7 +171,7 @@ class UntilEmpty:
             if isinstance(figures, BrokerError):
                 raise figures
             if figures.ready and figures.paused:
-                problems.append(f"{name} is paused and has ready jobs; to go on: postroom resume {name}")
+                problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {name}")
             elif figures.ready and (figures.held_for or self._deliveries.holds.seconds_left(queues[name])):
                 return Unfinished(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
             elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:

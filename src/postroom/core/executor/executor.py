@@ -346,6 +346,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),
         role=assignment.role,
         declared_timeouts=declared_timeouts(assignment),
+        declared_by=assignment.declared_by,
     )
 
 

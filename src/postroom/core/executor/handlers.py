@@ -76,6 +76,7 @@ class Handlers:
         self._exclusive: set[str] = set()  # the queues that never share this process
         # An application that declares the option knows about threads.
         self._warns = bool(self._movable) and not _declares_thread_unsafe_job()
+        self._advice = thread_safety.advice()
         self._modules = 0  # how many were imported at the latest look for hazards
         self._queues: dict[str, QueueThreads | HandlerTasks] = {}
         self._async_slots: Slots | None = None
@@ -229,7 +230,7 @@ class Handlers:
 
     def _warn(self, text: str) -> None:
         if self._warns:
-            self._send(ThreadHazard(text))
+            self._send(ThreadHazard(text + self._advice))
 
     def _answer_while_stopping(self, inbox: Iterator[Any]) -> None:
         for message in inbox:

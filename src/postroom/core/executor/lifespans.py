@@ -43,7 +43,7 @@ class Lifespans:
                 with around_start():
                     self._start(each)
             except Exception as error:
-                error.add_note(f"The lifespan {each.name} has raised this at its start.")
+                error.add_note(f"The lifespan {each.name} raised this error at startup.")
                 raise
             finally:
                 timer.cancel()

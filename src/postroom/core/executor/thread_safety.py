@@ -8,26 +8,32 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from postroom.base.text.advice import OWN_PROCESS, advise
+from postroom.core.queues import registry
 from postroom.core.runtime.attempt import running
 
-_ADVICE: Final = "Declare the jobs that use it with @job(thread_safe=False), which runs each alone in a process"
 PYPLOT: Final = (
     "the application imports matplotlib.pyplot, which has one current figure for all threads. Jobs run on threads, so"
-    f" one may draw into the chart of another. {_ADVICE}"
+    " one may draw into the chart of another"
 )
 ALARM: Final = (
     "the application handles SIGALRM, whose handler runs on the main thread. Jobs run on threads, so the signal.alarm"
-    f" of one may fail another, or end their process. {_ADVICE}"
+    " of one may fail another, or end their process"
 )
 STRAY_CHDIR: Final = (
     "a thread that a job has started calls os.chdir, which changes the working directory of the other jobs in its"
-    f" process too. {_ADVICE}"
+    " process too"
 )
 
 
 class ProcessIsShared(BaseException):
     """A handler was about to change the working directory beside other events. It runs again in another process. This
     is no ``Exception``, so that the handler does not take it for an error of its own."""
+
+
+def advice() -> str:
+    """Returns the end of a warning, which says how this application can run a job alone in a process."""
+    return advise(OWN_PROCESS, [assignment.declared_by for assignment in registry.assignments().values()])
 
 
 def hazards() -> list[str]:

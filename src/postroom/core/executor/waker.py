@@ -27,6 +27,7 @@ from postroom.base.system.safe_points import frames_of, is_multiplexing
 from postroom.base.system.system_calls import Wait, are_waits_visible, wait_of
 from postroom.core.runtime.statements import MAX_DELAY, StatementScope
 
+from . import thread_safety
 from .protocol import SOFT_LIMIT
 
 log = logging.getLogger("postroom")
@@ -225,7 +226,8 @@ def _warn_once_if_blind() -> None:
         log.warning(
             "an interrupted job is blocked in a call, and this system does not show what a thread waits for, as in"
             " gVisor. Unless the call returns, its process is killed without the job's cleanup. Give the call a"
-            " timeout of its own, or declare the job with thread_safe=False"
+            " timeout of its own%s",
+            thread_safety.advice(),
         )
 
 

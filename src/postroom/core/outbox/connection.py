@@ -146,7 +146,7 @@ def _writing(transaction: Transaction) -> Iterator[None]:
         if transaction.dialect.is_missing_table(cause):
             raise OutboxError(
                 "the database of connection= has no outbox, so nothing was enqueued: "
-                "make its tables with `postroom relay --create-tables`"
+                "create its tables with `postroom relay --create-tables`"
             ) from error
         raise
     wake_after_commit(transaction)
@@ -167,8 +167,8 @@ def _of_driver(connection: Any) -> Transaction:
         raise PostroomError("connection= is for programs without Django; there, using= names the database")
     if not callable(getattr(connection, "commit", None)) or inspect.iscoroutinefunction(connection.commit):
         raise PostroomError(
-            f"connection= takes no {kind.__module__}.{kind.__qualname__}, but a connection of {SUPPORTED}, or "
-            "SQLAlchemy's Connection or Session. The async functions also take their async forms, and asyncpg's"
+            f"connection= does not accept {kind.__module__}.{kind.__qualname__}: pass a connection of {SUPPORTED},"
+            " or SQLAlchemy's Connection or Session. The async functions also take their async forms, and asyncpg's"
         )
     # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
     drivers = getattr(connection, "dbapi_connection", connection)

@@ -303,7 +303,9 @@ class OutboxDatabase:
         locked = self.one(f"SELECT GET_LOCK({name}, {LOCK_TIMEOUT if wait else 0})")
         if locked is None or (wait and not locked):
             # NULL means that the wait was killed, and says nothing about the lock's holder.
-            raise OutboxError(f"the outbox in database {self.name!r}: waited in vain for the lock of queue {queue!r}")
+            raise OutboxError(
+                f"the outbox in database {self.name!r}: timed out waiting for the lock of queue {queue!r}"
+            )
         if not locked:
             yield False
             return
@@ -381,7 +383,7 @@ class OutboxDatabase:
             where = f"the outbox in database {self.name!r}"
             if self.dialect.is_missing_table(error):
                 raise MissingTables(
-                    f"{where}: no tables; make them: `manage.py migrate --database {self.name}` in Django, "
+                    f"{where}: no tables; create them: `manage.py migrate --database {self.name}` in Django, "
                     "`postroom relay --create-tables` elsewhere"
                 ) from error
             what = str(error).strip().partition("\n")[0]

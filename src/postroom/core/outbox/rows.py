@@ -178,7 +178,7 @@ def row(columns: Sequence[Any]) -> Row:
         meta = _decode(_bytes(encoded_meta))
         message = Message(meta.id, _bytes(body), meta.headers, float(published))
     except (msgspec.DecodeError, TypeError, ValueError) as error:
-        raise OutboxError(f"row {number} of {OUTBOX} is none of Postroom's, so its queue stands: {error}") from error
+        raise OutboxError(f"row {number} of {OUTBOX} is not a valid job, so it blocks its queue: {error}") from error
     return Row(number, queue, message, meta)
 
 

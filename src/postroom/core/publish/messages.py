@@ -310,7 +310,7 @@ def delay_in_seconds(route: Route[Any], delay: float | timedelta, at: datetime |
         if getattr(at, "tzinfo", None) is None:
             raise PostroomError(
                 f"at={at!r} for queue {route.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
-                " timezone.now(), plus what is to pass"
+                " timezone.now(), plus a timedelta"
             )
         delay = max(0.0, at.timestamp() - time.time())
         if delay > MAX_DELAY:

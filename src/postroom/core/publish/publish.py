@@ -364,7 +364,7 @@ def _send_messages(
     elif outbox and (database := current().configuration.database) is not None:
         database.publish(queue, messages, delay, using)
     elif using is not None and outbox:
-        raise PostroomError("using= names a database of Django's; elsewhere hand over the connection: connection=…")
+        raise PostroomError("using= names a Django database; without Django, pass the connection: connection=…")
     elif using is not None:
         raise PostroomError("outbox=False enqueues at once, whatever transaction is open: leave out using=")
     elif (database := current().database) is not None:

@@ -147,6 +147,6 @@ def _request(
 
 def _no_reply(queue: str, message: Message, timeout: float) -> NoReply:
     return NoReply(
-        f"no reply within {timeout:g} s to the request {message.id} of queue {queue!r}, which may have run: look "
-        "whether a worker runs, or give it more time"
+        f"no reply within {timeout:g} s to the request {message.id} of queue {queue!r}, which may have run: check"
+        " that a worker is running, or give it more time"
     )

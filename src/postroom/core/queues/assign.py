@@ -15,6 +15,7 @@ from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, schedule_of
 from postroom.base.system.annotations import signature, type_hint, without_metadata
 from postroom.base.system.durations import Duration, in_seconds
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
 from postroom.base.wire.flow_queues import QueueRole
@@ -148,6 +149,22 @@ class Assignment(Struct, frozen=True):
         return key_rules_of(self.queue, defaults)
 
     @property
+    def declared_by(self) -> DeclaredBy:
+        """What has declared the handler, which decides the options that a message may recommend."""
+        module = self.target.__module__ or ""
+        if self.jobs:
+            return DeclaredBy.SHARED_QUEUE
+        if module.startswith("postroom.processors.tasks."):
+            return DeclaredBy.DJANGO_TASKS
+        if module.startswith("postroom.celery."):
+            return DeclaredBy.CELERY
+        if getattr(self.target, "is_job", False):
+            return DeclaredBy.JOB
+        if module.startswith("postroom."):
+            return DeclaredBy.POSTROOM
+        return DeclaredBy.BATCH_WORKER if self.kind.is_batch else DeclaredBy.ASSIGN_QUEUE
+
+    @property
     def where(self) -> str:
         """The handler's full name, for messages."""
         return f"{self.target.__module__}.{self.target.__qualname__}"
@@ -240,7 +257,8 @@ class AssignQueue(_OtherOptions, frozen=True):
             # Mostly the handler itself, under an ``@assign_queue`` without parentheses.
             name = getattr(self.queue, "__qualname__", repr(self.queue))
             why = (
-                f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the handler, "
+                f"{self.called} was given {name}, which is not a queue: write @{self.called}(QUEUE) above the"
+                " handler, "
             )
             refuse_declaration(DeclarationError(f"{why}with a Queue or the name of one"))
 
@@ -399,7 +417,7 @@ def register(assignment: Assignment) -> None:
     if known is not None and known.place.conflicts_with(assignment.place):
         raise DeclarationError(
             f"queue {name!r} has a handler already, {known.where} at {known.place}; "
-            f"{assignment.where} at {assignment.place} cannot be another"
+            f"{assignment.where} at {assignment.place} cannot be a second handler"
         )
     assigned[name] = assignment
 
@@ -408,7 +426,9 @@ def _kind(target: Any) -> HandlerKind:
     if inspect.isclass(target) and issubclass(target, Worker | BatchWorker):
         return _kind_of_class(target)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
-        raise DeclarationError(f"{target.__qualname__} is a generator: called, it would run nothing; drop its yield")
+        raise DeclarationError(
+            f"{target.__qualname__} is a generator, so calling it would run nothing: remove its yield"
+        )
     if inspect.iscoroutinefunction(target):
         return HandlerKind.ASYNC
     if inspect.isfunction(target):
@@ -426,7 +446,7 @@ def _kind_of_class(target: type) -> HandlerKind:
         raise DeclarationError(f"{target.__qualname__} cannot be assigned a queue: it does not define {missing}")
     if inspect.isgeneratorfunction(consume) or inspect.isasyncgenfunction(consume):
         raise DeclarationError(
-            f"{target.__qualname__}.{name} is a generator: called, it would run nothing; drop its yield"
+            f"{target.__qualname__}.{name} is a generator, so calling it would run nothing: remove its yield"
         )
     if inspect.isfunction(inspect.getattr_static(target, name)):
         _check_arguments(consume, None, None)
@@ -488,7 +508,7 @@ def _payload_type(target: Any) -> Any:
         except NameError as error:
             raise DeclarationError(
                 f"what {target.__qualname__} consumes cannot be read from its annotations: {error}; they are read "
-                "when it is assigned, so what they name must be imported, not for type checkers alone"
+                "when it is assigned, so what they name must be imported outside `if TYPE_CHECKING`"
             ) from error
         # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
         return annotated if mentions_pydantic(annotated) else without_metadata(annotated)

@@ -77,7 +77,9 @@ def on_buried(function: F) -> F:
         DeclarationError: The function is a generator.
     """
     if is_a(inspect.isgeneratorfunction, function) or is_a(inspect.isasyncgenfunction, function):
-        raise DeclarationError(f"{name_of(function)} is a generator: called, it would run nothing; drop its yield")
+        raise DeclarationError(
+            f"{name_of(function)} is a generator, so calling it would run nothing: remove its yield"
+        )
     current().extensions.install(_BurialListener(function))
     return function
 

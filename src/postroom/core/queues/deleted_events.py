@@ -93,7 +93,7 @@ def report_cancelled(
     try:
         _record(broker, queue, events, reason)
     except PostroomError as error:
-        log.warning("the history lacks that %s %s was cancelled: %s", queue, events[0].id, error)
+        log.warning("the history could not record that %s %s was cancelled: %s", queue, events[0].id, error)
     interests = Interest.ALL, Interest.UNSEEN
     for extension in current().extensions.interested(queue, interests, extension_names(queue)):
         try:

@@ -37,7 +37,11 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
         spec = None
     if spec is None:
         meant = name.removesuffix(".py").replace("/", ".")
-        hint = "is --app right, and the folder?" if meant == name else f"did you mean {meant + app[len(name) :]!r}?"
+        hint = (
+            "check --app and the working directory"
+            if meant == name
+            else f"did you mean {meant + app[len(name) :]!r}?"
+        )
         raise DeclarationError(f"there is no module {name!r} to import; {hint}")
     module = importlib.import_module(name)
     if target and calls_factory and (module, target) not in _created:

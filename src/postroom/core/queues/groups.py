@@ -46,5 +46,5 @@ def excluded_queues(names: Iterable[str], groups: Groups, queues: Collection[str
     for name in excluded:
         if name not in queues:
             hint = did_you_mean(name, [*groups, *queues])
-            raise UnknownQueue(f"--exclude names {name!r}, which is no group or queue of this application{hint}")
+            raise UnknownQueue(f"--exclude names {name!r}, which is not a group or queue of this application{hint}")
     return set(excluded)

@@ -124,7 +124,7 @@ def check_field(queue: str, option: str, name: str, payload: Any) -> None:
     fields = field_names(payload) if isinstance(payload, type) else []
     if fields and name not in fields:
         raise DeclarationError(
-            f"queue {queue!r}: {option} is {name!r}, which is no field of its payload{did_you_mean(name, fields)}"
+            f"queue {queue!r}: {option} is {name!r}, which is not a field of its payload{did_you_mean(name, fields)}"
         )
 
 

@@ -211,7 +211,7 @@ class Route(Generic[P]):
         if len(body) > self.queue.max_bytes:
             raise WrongPayload(
                 f"the payload for queue {self.name!r} is {len(body)} bytes as JSON, its max_bytes is "
-                f"{self.queue.max_bytes}; pass a reference to what is large"
+                f"{self.queue.max_bytes}; store large data elsewhere and pass a reference"
             )
         return body
 
@@ -442,7 +442,7 @@ class Queue(Route[P]):
         if self.max_bytes > MAX_BODY_BYTES:
             raise DeclarationError(
                 f"queue {name!r}: max_bytes is {self.max_bytes}, and {MAX_BODY_BYTES} is the most that every broker "
-                "carries; pass a reference to what is large"
+                "carries; store large data elsewhere and pass a reference"
             )
         self._check_retries_and_version()
 
@@ -512,7 +512,7 @@ class Queue(Route[P]):
         expect(self.name, "priorities", self.priorities, bool, "True or False")
         if self.priorities and self.order is not None:
             raise DeclarationError(
-                f"queue {self.name!r} has order_by, whose jobs cannot overtake: leave out priorities"
+                f"queue {self.name!r} has order_by, whose jobs cannot overtake each other: leave out priorities"
             )
 
     def __repr__(self) -> str:

@@ -28,7 +28,7 @@ def find_route(name: QueueLike) -> Route[Any]:
         route = getattr(getattr(name, DEFINITION, None), "route", None)
         if isinstance(route, Route):
             return route
-        raise UnknownQueue(f"{name!r} is no queue: give a job, a Queue, or the name of one")
+        raise UnknownQueue(f"{name!r} is not a queue: give a job, a Queue, or the name of one")
     registry = current().registry
     if name not in registry.queues:
         registry.import_handlers()

@@ -88,7 +88,7 @@ def _handlers_in(module: Module) -> list[str]:
     # In any other module, such a call is probably that of an application factory.
     if any(part in JOB_MODULES for part in module.name.split(".")):
         declarations += module.factory_calls()
-    return [f"what line {line} declares" for line in sorted({line for _, line in declarations})]
+    return [f"the job on line {line}" for line in sorted({line for _, line in declarations})]
 
 
 def _is_imported_by_another_name(module: Module) -> bool:

@@ -167,7 +167,7 @@ class BackgroundRelay:
             try:
                 start(self._run, "postroom-background-relay")
             except RuntimeError as error:  # the process ends, or may have no more threads
-                log.warning("what was committed is left to the relay: %s", error)
+                log.warning("committed jobs are left to the relay: %s", error)
                 return
             self._threads += 1
 
@@ -229,13 +229,13 @@ class BackgroundRelay:
                 database.close()
             if isinstance(error, MissingTables):
                 # They existed when it was written. They were deleted, or this connection sees another schema.
-                log.warning("what was committed for %s is left where it is: %s", queue, error)
+                log.warning("the committed jobs for %s stay in the outbox: %s", queue, error)
                 self._attempts.forget(place)
                 return False
             self._attempts.failed(place, error)
             return True
         except Exception:  # a bug
-            log.exception("what was committed for %s is left to the relay", queue)
+            log.exception("the committed jobs for %s are left to the relay", queue)
             return False
         self._attempts.succeeded(place)
         return outcome is DrainOutcome.MORE

@@ -48,7 +48,7 @@ def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
             watch.result()
     ended, left = wait(watches, SHUTDOWN_TIMEOUT)
     for watch in left:
-        log.warning("%s has not ended in %g s, and is left", watches[watch], SHUTDOWN_TIMEOUT)
+        log.warning("%s has not ended in %g s, and is abandoned", watches[watch], SHUTDOWN_TIMEOUT)
     for watch in ended:
         watch.result()
 

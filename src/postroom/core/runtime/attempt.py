@@ -99,7 +99,7 @@ def current_event() -> Event:
     if attempt is None:
         return _event_of_direct_call()
     if len(attempt.events) != 1:
-        raise LookupError(f"{len(attempt.events)} events are in hand here; current_event() is for one at a time")
+        raise LookupError(f"{len(attempt.events)} events are running here; current_event() is for one at a time")
     return attempt.events[0]
 
 

@@ -178,5 +178,8 @@ def _done(request: HttpRequest) -> str:
         if number.isdecimal() and len(number) < 10:
             return f"{counted(int(number), 'dead letter')} {done}."
     if "continues" in request.GET:
-        return "There are many dead letters. The rest of them follows: reload this page to see how many are left."
+        return (
+            "There are many dead letters. The rest are still being processed: reload this page to see how many are"
+            " left."
+        )
     return GONE if "gone" in request.GET else ""

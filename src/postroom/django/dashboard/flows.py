@@ -50,7 +50,7 @@ HISTORY_DELAY: Final = 30.0
 """Seconds after a flow's end for which its page waits for the history to have its steps."""
 
 ACTIONS: Final = {
-    "requeue": ("requeued", "It runs on from the failed step."),
+    "requeue": ("requeued", "It continues from the failed step."),
     "retry": ("retried", "It is tried again now."),
     "notify": ("notified", "The notification is on its way."),
     "stop": ("stopped", "Its step is being stopped, and it will be a dead letter."),
@@ -137,7 +137,7 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
         "chosen": request.POST.get("notification", ""),
         "done": ACTIONS.get(request.GET.get("done", ""), ("", ""))[1],
     }
-    missing = "There is no flow whose id begins with this: it has ended long ago, was deleted, or has not begun."
+    missing = "There is no flow whose id begins with this: it ended long ago, was deleted, or has not begun."
     try:
         its = inspect_flow(broker, queue, wanted)
     except BrokerError:
@@ -181,7 +181,7 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
         case _:
             done = False
     if not done:
-        raise PostroomError(f"flow {event} has gone on meanwhile: look where it is now")
+        raise PostroomError(f"flow {event} has moved on in the meantime: check its current state")
 
 
 def _permitted(its: FlowDetails, payloads: bool) -> FlowDetails:

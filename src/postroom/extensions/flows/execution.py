@@ -519,7 +519,7 @@ class Execution:
         """Takes the first notification with one of these names, and returns its name and value. Suspends the flow if
         there is none yet, and raises TimeoutError once ``timeout`` has passed."""
         if not names:
-            raise DeclarationError(f"{self._flow} cannot wait for nothing: give the names of the notifications")
+            raise DeclarationError(f"{self._flow} has nothing to wait for: give the names of the notifications")
         for each in names:
             check_name(each)
         name, row = self._history.next_wait(_wait_base(names), names)
@@ -658,7 +658,7 @@ class Execution:
                 self._attempt.checkpointed = False
         else:
             error.add_note(
-                "\nThe flow has gone on after this failure, so a requeue does not run the step again. "
+                "\nThe flow continued after this failure, so a requeue does not run the step again. "
                 f"Use rewind_flow for that, or: {self._history.rewind_command(failed.step)}"
             )
 

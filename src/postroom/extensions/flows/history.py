@@ -180,7 +180,7 @@ class History:
             )
         elif row.state == StepState.RESERVED:
             why += f". To run the whole step again, with new idempotency keys: {self.rewind_command(row.step)}"
-        raise FlowChanged(f"flow {self._queue!r} {self._flow} cannot go on: step {row.step!r} {why}")
+        raise FlowChanged(f"flow {self._queue!r} {self._flow} cannot continue: step {row.step!r} {why}")
 
     # Sleeps, waits and patches
 

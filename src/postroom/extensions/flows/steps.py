@@ -83,7 +83,8 @@ class Items(Struct):
     def __post_init__(self) -> None:
         if len(self.payloads) > MAX_ITEMS:
             raise DeclarationError(
-                f"step {self.base!r} has {len(self.payloads)} items, {MAX_ITEMS} are the most: take several at a time"
+                f"step {self.base!r} has {len(self.payloads)} items, and the limit is {MAX_ITEMS}: take several at a"
+                " time"
             )
 
     @property

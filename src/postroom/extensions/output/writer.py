@@ -142,8 +142,8 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
     if not is_flow and not retention(attempt.queue, job):
         attempt.max_attempts = 1
         raise DeclarationError(
-            f"{job or attempt.queue} writes output, which is kept as long as its result: give the seconds, as in "
-            "@job(keep_results=3600)"
+            f"{job or attempt.queue} writes output, which is kept as long as its result: only a flow, or a job with "
+            "an option such as keep_results=3600, can do that"
         )
     destination = Destination(JOB, partial(_awaits_result, event.id, attempt.started))
     return OutputWriter(attempt.queue, event.id, event.epoch, destination)

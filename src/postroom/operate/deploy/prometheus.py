@@ -11,12 +11,12 @@ _PROBLEMS = {
     CheckState.STUCK: "jobs wait, and none is finished",
     CheckState.FAILING: "every job fails",
     CheckState.NEEDS_NEWER_CODE: "jobs wait for newer code than its workers have",
-    CheckState.NO_CONSUMERS: "no process_queue runs for it",
+    CheckState.NO_CONSUMERS: "no worker serves it",
     CheckState.NO_QUEUE: "it does not exist in the broker",
     CheckState.NOT_CONSUMING: "a worker is connected, but does not run jobs",
     CheckState.OTHER_PROJECT: "another project's workers serve it too",
     CheckState.NO_ANSWER: "a worker does not answer",
-    CheckState.NO_FIGURES: "the broker has no numbers of it",
+    CheckState.NO_FIGURES: "the broker has no numbers for it",
     CheckState.BACKLOG_BURST: "many jobs came at once, and will take too long",
     CheckState.BACKLOG_STEADY: "more jobs arrive than are finished",
     CheckState.LONG_RUNNING: "a job runs for too long",
@@ -57,7 +57,7 @@ def text(plan: Plan) -> str:
     job = f'{{job="{plan.name}"}}'
     alerts = [
         _alert("NoMetrics", f"up{job} == 0", "postroom metrics does not answer", "no-metrics"),
-        _alert("NoBroker", f"postroom_broker_up{job} == 0", "the broker is away", "no-broker"),
+        _alert("NoBroker", f"postroom_broker_up{job} == 0", "the broker is unreachable", "no-broker"),
     ]
     for state in CheckState:
         if state in (*_NO_PROBLEMS, *_WITH_OWN_RULES):
@@ -79,7 +79,7 @@ def text(plan: Plan) -> str:
     unit = service(plan, "metrics", "the numbers for Prometheus", command)
     return f"""\
 # Postroom's numbers and alerts, printed by `postroom deploy prometheus`. A new queue changes nothing here.
-# Each file stands below its name. To install and load them:
+# Each file follows its name. To install and load them:
 #   … postroom deploy prometheus | sudo awk '/^# file: /{{file=$3; next}} file{{print > file}}'
 #   sudo systemctl daemon-reload && sudo systemctl enable --now {plan.name}-metrics
 # In /etc/prometheus/prometheus.yml, name the first one under scrape_config_files and the second one under rule_files.

@@ -1,6 +1,7 @@
 """Finds the jobs for which other jobs would have to wait during a full restart."""
 
 from postroom.base.settings import WORKER_GRACE
+from postroom.base.text.advice import DeclaredBy
 from postroom.core.queues import registry
 from postroom.core.queues.grace import name_longer_jobs, times_to_finish
 from postroom.operate.health.backlog import SHARED_CONSUMER, queues_by_consumer, queues_by_group_consumer
@@ -21,8 +22,11 @@ def restart_warning(plan: Plan) -> str:
     jobs = name_longer_jobs(times, WORKER_GRACE)
     if not jobs or plan.grace <= WORKER_GRACE:
         return ""
-    return (
+    warning = (
         f"A full restart waits up to {plan.grace:g} s for {jobs}, and that worker starts no other job meanwhile. "
-        "Deploy with the printed command for new code, which does not wait. "
-        f"To make restarts quick too, {cure} and print this again."
+        "Deploy with the printed command for new code, which does not wait."
     )
+    celery_queues = [queue for queue in queues if assignments[queue].declared_by is DeclaredBy.CELERY]
+    if celery_queues:  # They have no such options, and would still hold up the restart.
+        return warning
+    return f"{warning} To make restarts quick too, {cure} and print this again."

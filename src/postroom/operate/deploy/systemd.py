@@ -42,7 +42,7 @@ def text(plan: Plan) -> str:
     return f"""\
 # Postroom's workers, printed by `postroom deploy systemd`.
 # Print it again after adding a queue that is dedicated=True, live events, or mails that are received.
-# Each file stands below its name. To install and load them:
+# Each file follows its name. To install and load them:
 #   … postroom deploy systemd{plan.deploy_flags} | sudo awk '/^# file: /{{file=$3}} file{{print > file}}'
 #   sudo systemctl daemon-reload && sudo systemctl enable {target} && sudo systemctl restart {target}
 # To run new code: sudo systemctl reload {target}

@@ -137,7 +137,7 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
     if stored is None or STATES[stored.state] not in REWINDABLE:
         state = "unknown" if stored is None else STATES[stored.state]
         raise PostroomError(f"{refusal}: it is {state}, and must be dead, waiting or sleeping")
-    has_gone_on = PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
+    has_gone_on = PostroomError(f"{refusal}: it has moved on in the meantime, so check its current state")
     if since is not None and since != stored.version:
         raise has_gone_on
     found = store.results.steps_of(flow_id)

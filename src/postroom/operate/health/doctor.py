@@ -129,7 +129,7 @@ def diagnose_password_in_url(current: Settings) -> Finding | None:
         return None
     return Finding.warning(
         "settings",
-        f"the broker's password stands in its URL, from {current.sources['broker']}",
+        f"the broker's password is in its URL, from {current.sources['broker']}",
         "put it into a file of its own and name that in the setting secrets",
     )
 

@@ -96,7 +96,7 @@ def _now(listed: QueueListing) -> Iterator[str]:
     yield gauge("clear_seconds", "Time until the queue is empty, if nothing new comes.", lambda state, _: state.clear)
     yield gauge(
         "longest_running_seconds",
-        "For how long the job that was started first has run; 0 if none runs.",
+        "Run time of the longest-running job; 0 if none is running.",
         lambda state, _: state.running.seconds if state.running else 0,
     )
     yield gauge("consumers", "Workers of the queue.", lambda _, figures: figures.consumers)
@@ -172,7 +172,7 @@ def _in_outboxes(outboxes: list[OutboxState]) -> Iterator[str]:
     depths = [(labels, events.depth) for labels, events in waiting]
     yield _family("outbox_events", "gauge", "Jobs that wait in the outbox.", depths)
     ages = [({"database": each.name}, each.age() or 0) for each in known]
-    yield _family("outbox_oldest_age_seconds", "gauge", "For how long the oldest job has waited there.", ages)
+    yield _family("outbox_oldest_age_seconds", "gauge", "How long the oldest job has waited there.", ages)
     relays = [({"database": each.name}, each.relays) for each in known]
     yield _family("relays", "gauge", "Relays that empty the outbox.", relays)
 

@@ -73,7 +73,7 @@ def check_live_servers(places: list[tuple[str, int]]) -> CheckResult:
             answer = connection.getresponse()
             connected = int(json.loads(answer.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-            what = f"it does not answer as one ({error or type(error).__name__})"
+            what = f"it does not answer like a live server ({error or type(error).__name__})"
             outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
             continue
         finally:

@@ -93,7 +93,9 @@ def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> Par
     """Parses one part and its subparts. ``numbers`` counts the parts of the whole mail. ``charset`` is that of the
     enclosing part, and is used for the headers if this part declares none."""
     if depth > MAX_DEPTH or next(numbers) > MAX_PARTS:
-        raise TooComplex(f"it has more than {MAX_PARTS} parts, or parts in parts more than {MAX_DEPTH} times")
+        raise TooComplex(
+            f"it has more than {MAX_PARTS} parts, or its parts are nested more than {MAX_DEPTH} levels deep"
+        )
     if data.startswith(b"\n"):
         head, body = b"", data[1:]
     else:

@@ -49,7 +49,9 @@ def parse_mail(event: Arrived) -> None:
     is slow."""
     target = addresses.read(event.recipient)
     if target is None:
-        raise Bury(f"{event.recipient} is no address of this application: has SECRET_KEY or INBOUND_MAIL changed?")
+        raise Bury(
+            f"{event.recipient} is not an address of this application: has SECRET_KEY or INBOUND_MAIL changed?"
+        )
     mail = parse(event.content)
     user = _find_user(target)
     if not target.model:  # a bounce_address

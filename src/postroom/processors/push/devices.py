@@ -67,7 +67,7 @@ def register_fcm(user: Any, identity: str) -> None:
     """Registers an app by its Firebase installation id, or by its older registration token. Call it whenever the app
     starts. Raises ValueError if it is neither."""
     if not 10 <= len(identity) <= 2000 or not identity.isascii() or not identity.isprintable():
-        raise ValueError("this is no Firebase installation id and no registration token")
+        raise ValueError("this is neither a Firebase installation id nor a registration token")
     _register(user, Kind.FCM, identity)
 
 
@@ -104,7 +104,7 @@ def check_endpoint(endpoint: str) -> None:
     is_name = re.fullmatch(r"[a-z0-9.-]+", host)  # no port, no password, and no IP address in brackets
     known = is_name and any(host == each or (each.startswith(".") and host.endswith(each)) for each in services)
     if parts.scheme != "https" or not known or not endpoint.isascii() or not endpoint.isprintable():
-        raise ValueError(f"{parts.scheme}://{host[:100]} is no known push service: see PUSH_BROWSER_SERVICES")
+        raise ValueError(f"{parts.scheme}://{host[:100]} is not a known push service: see PUSH_BROWSER_SERVICES")
 
 
 def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:

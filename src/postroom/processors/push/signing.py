@@ -52,7 +52,7 @@ def read_key(pem: bytes) -> Key:
     cached, because validating an RSA key is slow."""
     key = load_pem_private_key(pem, password=None)
     if not isinstance(key, Key):
-        raise ValueError("this is a key of another kind")
+        raise ValueError("this key has the wrong type")
     return key
 
 

@@ -67,7 +67,7 @@ class PostroomBackend(BaseTaskBackend):
 
         self.validate_task(task)
         if getattr(import_task(task.module_path), "func", None) is not task.func:
-            raise InvalidTask(f"no worker would find the task {task.module_path}: that name belongs to another")
+            raise InvalidTask(f"no worker would find the task {task.module_path}: that name belongs to another task")
         try:
             check_arguments(task, args, kwargs)
         except TypeError as error:
@@ -113,7 +113,10 @@ class PostroomBackend(BaseTaskBackend):
         if not apps.is_installed("postroom.processors.tasks"):
             yield "has no queues and no handler.", 'Add "postroom.processors.tasks" to INSTALLED_APPS.'
         if not self.queues:
-            yield "allows any queue, and no worker can know them.", 'Name its queues, such as "QUEUES": ["default"].'
+            yield (
+                "allows any queue, so workers cannot know which to serve.",
+                'Name its queues, such as "QUEUES": ["default"].',
+            )
         try:
             self.retry_rules()
         except (ImportError, AttributeError, ValueError) as error:

@@ -40,7 +40,7 @@ def import_task(path: str) -> Any:
     so that an event cannot run arbitrary functions."""
     task = import_string(path)
     if not isinstance(task, Task):
-        raise SuspiciousOperation(f"{path} is no task: decorate it with @task")
+        raise SuspiciousOperation(f"{path} is not a task: decorate it with @task")
     return task
 
 

@@ -144,7 +144,7 @@ def _call_task(result: "TaskResult[Any, Any]") -> Any:
         return normalize_json(returned)
     except (TypeError, ValueError) as error:
         # The task has done its work, so it must not be retried.
-        raise Bury(f"{result.task.module_path} returned something that is no JSON: {error}") from error
+        raise Bury(f"{result.task.module_path} returned something that is not JSON: {error}") from error
 
 
 def _record_failure(

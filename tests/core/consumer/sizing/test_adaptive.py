@@ -70,7 +70,7 @@ def bottleneck(stage, queue):
         ("computes", 2, 2, "it has 2 slots, which keeps all cores busy"),
         ("unsafe", 8, 8, "it has 8 slots, "),
         ("declared", 3, 1, "it has 3 slots, as its job declares"),
-        ("assigned", 1, 1, "it has 1 slot, as its job declares"),
+        ("assigned", 1, 1, "it has 1 slot, as declared: raise concurrency= or processes= in assign_queue"),
     ],
 )
 def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, executors, reason):
@@ -121,7 +121,7 @@ def test_a_queue_stays_below_the_size_at_which_a_partner_refuses_it(simulated):
     settled = time.monotonic()
     time.sleep(10)
     assert {effect["error"] for effect in simulated.effects("end") if effect["at"] > settled} == {""}
-    assert "throttled is held back: it has 8 slots, because more have brought failures" in simulated.log()
+    assert "throttled is held back: it has 8 slots, because higher concurrency caused failures" in simulated.log()
 
 
 @pytest.mark.medium
@@ -129,7 +129,7 @@ def test_a_queue_does_not_grow_against_a_partner_that_refuses_even_its_first_siz
     backlog(simulated, "throttled", 400)
     start(simulated)
     time.sleep(15)
-    assert bottleneck(simulated, "throttled").startswith("it has 8 slots, because more have brought failures")
+    assert bottleneck(simulated, "throttled").startswith("it has 8 slots, because higher concurrency caused failures")
 
 
 def test_a_declared_ceiling_holds_through_a_reload(simulated):
@@ -166,7 +166,7 @@ def test_a_queue_does_not_crowd_a_small_service(simulated):
     settled = time.monotonic()
     time.sleep(20)
     assert 8 <= most_at_once(simulated, settled) <= 16
-    assert "because more have slowed its jobs down" in bottleneck(simulated, "crowds")
+    assert "because higher concurrency slowed its jobs down" in bottleneck(simulated, "crowds")
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def test_a_database_that_is_meant_and_not_named(broker: str) -> None:
 def test_a_broker_that_is_no_url(broker: str) -> None:
     with (
         given(BROKER=broker),
-        pytest.raises(CommandError, match=r"E003\) the setting broker is no URL: write sqlite:"),
+        pytest.raises(CommandError, match=r"E003\) the setting broker is not a URL: write sqlite:"),
     ):
         check()
 

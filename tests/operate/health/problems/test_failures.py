@@ -63,7 +63,7 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     time.sleep(20)
     what = problems(simulated)[CheckState.BACKLOG_BURST].what
     assert "which ended 20 s ago; 200 of the next 200 jobs are import_row" in what
-    assert what.endswith("; it has 1 slot, as its job declares: raise concurrency= or processes= there")
+    assert what.endswith("; it has 1 slot, as declared: raise concurrency= or processes= in assign_queue")
     simulated.publish("plain", {})
     assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
 

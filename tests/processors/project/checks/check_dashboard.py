@@ -180,7 +180,7 @@ def test_many_letters_are_moved_after_the_answer(
     answered = threading.Event()
     monkeypatch.setattr("postroom.operate.events.dead.move", lambda *which: answered.wait(PATIENCE) and move(*which))
     monkeypatch.setattr("postroom.django.dashboard.dead_pages.MOVE_TIMEOUT", 0)
-    assert "The rest of them follows" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
+    assert "The rest are still being processed" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
     answered.set()
     eventually(lambda: broker().figures("orders").ready == 500)
 

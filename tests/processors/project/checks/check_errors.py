@@ -580,7 +580,7 @@ def test_errors_of_browsers_show_the_code_that_was_written(keep: Keep, staff: Cl
     script, source_map = tmp_path / "app.js", tmp_path / "app.js.map"
     script.write_text(BUILT)
     source_map.write_text('{"version": 3, "sources": ["a.ts"], "mappings": "AADA"}')
-    with pytest.raises(CommandError, match="is no source map"):
+    with pytest.raises(CommandError, match="is not a source map"):
         call_command("store_source_maps", str(tmp_path))
     places = [
         Mapping(0, BUILT.index("b.c"), "../src/prices.js", 1, 9),

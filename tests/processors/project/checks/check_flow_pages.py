@@ -119,8 +119,8 @@ def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, pa
     assert 'value="cancel"' not in answer
     postroom.drain()
     assert "Cancelled<" in text(root, f"{PAGE}parcel/7%268")
-    assert "has gone on meanwhile" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
-    assert "No flow has begun" in text(root, "/queues/queue/parcels/flows/")
+    assert "has moved on in the meantime" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
+    assert "No flow is in progress" in text(root, "/queues/queue/parcels/flows/")
     assert "There is no flow" in text(root, f"{PAGE}nobody")
 
 
@@ -152,7 +152,7 @@ def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: An
     assert "It runs again from that step." in root.post(offered, given, follow=True).content.decode()
     assert "has rewound flow offer-1 of offers to step partial" in caplog.text
     postroom.drain(timeouts=False)
-    assert "has gone on meanwhile" in root.post(offered, given).content.decode()  # as after a double click
+    assert "has moved on in the meantime" in root.post(offered, given).content.decode()  # as after a double click
     postroom.drain(timeouts=False)
     assert sent == ["a quote for ada"] * 2
 

@@ -1,5 +1,6 @@
 """Django's tasks, in queues in memory."""
 
+import re
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import timedelta
@@ -14,9 +15,14 @@ from django.utils import timezone, translation
 from site_ import tasks  # type: ignore[import-not-found]
 
 from postroom import Drop, NeedsNewerCode, RetryRule, cancel_event, queue_json_publish
+from postroom.base.bottlenecks import explain
+from postroom.base.policy.report import Bottleneck
+from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, DeclaredBy, advise
 from postroom.base.wire.headers import TIMEOUT
+from postroom.core.queues import registry
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
+from postroom.processors.email.queues import emails
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
     InvalidTask,
@@ -28,6 +34,8 @@ from postroom.processors.tasks.api import (
     task_started,
 )
 from postroom.processors.tasks.models import StoredResult
+from postroom.processors.tasks.options import OPTIONS
+from postroom.processors.tasks.queues import task_queues
 from tests.cleaning import clean_up
 
 READY, RUNNING, FAILED, SUCCESSFUL = (
@@ -273,7 +281,7 @@ def test_a_second_delivery_does_not_run_a_task_that_has_succeeded(postroom: Any)
 
 def test_only_tasks_run(postroom: Any) -> None:
     queue_json_publish("tasks.default", {"task": "site_.tasks.no_task"})
-    with pytest.raises(NeedsNewerCode, match=r"site_.tasks.no_task is no task: decorate it with @task"):
+    with pytest.raises(NeedsNewerCode, match=r"site_.tasks.no_task is not a task: decorate it with @task"):
         postroom.drain()
 
 
@@ -325,7 +333,7 @@ def test_checks(settings: Any) -> None:
     settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if name != "postroom.processors.tasks"]
     not_installed, any_queue, rules, unknown = task_backends["default"].check()
     assert not_installed.msg == "TASKS['default'] has no queues and no handler."
-    assert any_queue.msg == "TASKS['default'] allows any queue, and no worker can know them."
+    assert any_queue.msg == "TASKS['default'] allows any queue, so workers cannot know which to serve."
     assert rules.msg == "TASKS['default'] has wrong retry_rules: No module named 'shop'"
     assert "has an unknown option 'max_attemps'; did you mean 'max_attempts'" in unknown.msg
 
@@ -398,3 +406,15 @@ def test_a_cancelled_task_is_finished(postroom: Any, how: str) -> None:
     result.refresh()
     assert (result.status, result.is_finished) == (FAILED, True)
     assert result.errors[-1].exception_class is Drop
+
+
+def test_messages_recommend_only_options_of_the_backend() -> None:
+    kinds = {name: assignment.declared_by for name, assignment in registry.assignments().items()}
+    (kind,) = {kinds[each.queue.name] for each in task_queues.values()}
+    texts = [explain(bottleneck, kind, slots=1) for bottleneck in Bottleneck]
+    texts += [advise(OWN_EXECUTOR, [kind]), advise(OWN_PROCESS, [kind])]
+    for text in texts:
+        options = set(re.findall(r'(\w+)(?:=|":)', text))
+        assert options <= set(OPTIONS)
+        assert ("setting TASKS" in text) == bool(options)
+    assert kinds[emails.name] is DeclaredBy.POSTROOM

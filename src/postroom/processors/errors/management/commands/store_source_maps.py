@@ -31,7 +31,7 @@ class Command(BaseCommand):
             try:
                 store(script, _source_map_path(script))
             except ValueError as error:
-                raise CommandError(f"{_source_map_path(script)} is no source map: {error}") from error
+                raise CommandError(f"{_source_map_path(script)} is not a source map: {error}") from error
             self.stdout.write(f"stored the source map of {script}")
 
 
