@@ -16,6 +16,7 @@ import pytest
 from postroom.base.policy.checks import CheckState
 from postroom.cli.explain import paragraph
 from testbed.installed import require_program
+from testbed.nagios import nagios_folder, shows
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import children
@@ -35,60 +36,6 @@ NAMES = re.compile(
     re.MULTILINE,
 )
 """What a printed file gives a name to, or writes."""
-NAGIOS = """
-cfg_file={folder}/postroom.cfg
-cfg_file={folder}/own.cfg
-log_file={folder}/nagios.log
-object_cache_file={folder}/objects.cache
-precached_object_file={folder}/objects.precache
-status_file={folder}/status.dat
-state_retention_file={folder}/retention.dat
-temp_file={folder}/nagios.tmp
-temp_path={folder}
-check_result_path={folder}/results
-lock_file={folder}/nagios.lock
-command_file={folder}/nagios.cmd
-query_socket={folder}/nagios.qh
-nagios_user={user}
-nagios_group={user}
-illegal_object_name_chars=`~!$%^&*|'"<>?,()=
-illegal_macro_output_chars=`~$&|'"<>
-interval_length=3
-status_update_interval=1
-check_external_commands=0
-use_syslog=0
-"""
-NAGIOS_OWN = """
-define timeperiod {
-    timeperiod_name 24x7
-    alias           always
-    monday          00:00-24:00
-    tuesday         00:00-24:00
-    wednesday       00:00-24:00
-    thursday        00:00-24:00
-    friday          00:00-24:00
-    saturday        00:00-24:00
-    sunday          00:00-24:00
-}
-define command {
-    command_name nobody
-    command_line /bin/true
-}
-define contact {
-    contact_name                  admin
-    host_notifications_enabled    0
-    service_notifications_enabled 0
-    host_notification_period      24x7
-    service_notification_period   24x7
-    host_notification_commands    nobody
-    service_notification_commands nobody
-}
-define contactgroup {
-    contactgroup_name admins
-    alias             admins
-    members           admin
-}
-"""
 
 
 def add_queue(project: Project, queue: str, options: str = "") -> None:
@@ -437,7 +384,7 @@ def test_prometheus_accepts_it(local: Project, tmp_path: Path) -> None:
 
 
 def test_nagios_accepts_it(local: Project, nagios: None, tmp_path: Path) -> None:
-    config = nagios_folder(local, tmp_path)
+    config = nagios_folder(local.ok("deploy", "nagios"), tmp_path)
     shutil.copytree(local.folder / "shop", local.folder / "cellar")
     with (tmp_path / "postroom.cfg").open("a") as file:
         file.write(local.ok("deploy", "nagios", "--app", "cellar"))
@@ -447,20 +394,10 @@ def test_nagios_accepts_it(local: Project, nagios: None, tmp_path: Path) -> None
     assert "Checked 6 services" in accepted.stdout, accepted.stdout
 
 
-def nagios_folder(project: Project, folder: Path) -> Path:
-    """Its configuration, in a folder with the printed file."""
-    (folder / "results").mkdir()
-    (folder / "postroom.cfg").write_text(project.ok("deploy", "nagios"))
-    (folder / "own.cfg").write_text(NAGIOS_OWN)
-    config = folder / "nagios.cfg"
-    config.write_text(NAGIOS.format(folder=folder, user=os.environ.get("USER", "root")))
-    return config
-
-
 def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_path: Path) -> None:
     folder = tmp_path / "nagios"
     folder.mkdir()
-    config = nagios_folder(local, folder)
+    config = nagios_folder(local.ok("deploy", "nagios"), folder)
     command = (folder / "postroom.cfg").read_text().replace("/var/lib/postroom-shop", str(folder))
     (folder / "postroom.cfg").write_text(command)
 
@@ -485,18 +422,3 @@ def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_pat
             if each is not None:
                 each.terminate()
                 each.communicate(timeout=PATIENCE)
-
-
-def shows(folder: Path, what: str, state: int) -> None:
-    """Waits until Nagios shows this state, with a line of the check."""
-
-    def found() -> str:
-        status = (folder / "status.dat").read_text() if (folder / "status.dat").exists() else ""
-        service = re.search(rf"service_description={what}\n.*?\n\t}}", status, re.DOTALL)
-        return service[0] if service else ""
-
-    def there() -> bool:
-        service = found()
-        return "has_been_checked=1" in service and f"current_state={state}" in service and "=POSTROOM " in service
-
-    eventually(there, lambda: found() + (folder / "output").read_text())

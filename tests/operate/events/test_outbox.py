@@ -14,10 +14,10 @@ import pytest
 
 from postroom.base.wire.message import Message, new_id
 from postroom.core.outbox.connection import write
+from testbed.nagios import nagios_folder
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE
 from testbed.waiting import eventually as awaited
-from tests.operate.deploy.test_deploy import nagios_folder
 from tests.operate.health.test_queue_checks import check
 from tests.project import Project, Result, eventually
 
@@ -298,7 +298,10 @@ def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> N
     folder = tmp_path / "nagios"
     folder.mkdir()
     accepted = subprocess.run(
-        ["nagios4", "-v", str(nagios_folder(shop, folder))], capture_output=True, text=True, check=False
+        ["nagios4", "-v", str(nagios_folder(shop.ok("deploy", "nagios"), folder))],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert accepted.returncode == 0, accepted.stdout
     assert "Checked 4 services" in accepted.stdout, accepted.stdout
