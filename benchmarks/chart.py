@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping
 
-WIDTH = 460
-BAR_START = 84
-LONGEST_BAR = 320
+WIDTH = 520
+BAR_START = 136
+SHORTEST_BAR = 2
+LONGEST_BAR = 290
 LINE_HEIGHT = 22
 
 _STYLE = """<style>
@@ -16,20 +17,22 @@ text { fill: #e6edf3 } .page { fill: #161b22 } .bar { fill: #6e7681 } .first { f
 </style>"""
 
 
-def bars(title: str, groups: Mapping[str, Mapping[str, float]]) -> str:
-    """Returns an SVG with a bar for each value. Each group has its own scale, and its first bar is highlighted."""
+def bars(title: str, groups: Mapping[str, Mapping[str, str]]) -> str:
+    """Returns an SVG with a bar for each figure, such as ``1,200 ms``. Each group has one unit and its own scale,
+    and its first bar is highlighted."""
     y = 28
     parts = [f'<text x="12" y="{y}" class="head" style="font-size: 16px">{title}</text>']
-    for heading, values in groups.items():
+    for heading, figures in groups.items():
+        values = {name: float(figure.split()[0].replace(",", "")) for name, figure in figures.items()}
         y += LINE_HEIGHT + 14
         parts.append(f'<text x="12" y="{y}" class="head">{heading.capitalize()}</text>')
         for index, (name, value) in enumerate(values.items()):
             y += LINE_HEIGHT
-            length = round(LONGEST_BAR * value / max(values.values()))
+            length = max(SHORTEST_BAR, round(LONGEST_BAR * value / max(values.values())))
             kind = "first" if index == 0 else "bar"
             parts.append(f'<text x="12" y="{y}">{name}</text>')
             parts.append(f'<rect x="{BAR_START}" y="{y - 12}" width="{length}" height="14" rx="2" class="{kind}"/>')
-            parts.append(f'<text x="{BAR_START + length + 6}" y="{y}">{value:.0f}</text>')
+            parts.append(f'<text x="{BAR_START + length + 6}" y="{y}">{figures[name]}</text>')
     size = f'width="{WIDTH}" height="{y + 16}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} viewBox="0 0 {WIDTH} {y + 16}" role="img">'
     background = f'<rect {size} rx="8" class="page"/>'

@@ -15,7 +15,7 @@ from typing import Any
 from . import chart
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "performance.md"
-CHART = PAGE.parent / "images" / "defaults.svg"
+CHART = PAGE.parent / "images" / "everyday.svg"
 
 PER_SECOND = "{:,.0f} / s"
 MILLISECONDS = "{:.1f} ms"
@@ -23,10 +23,15 @@ MEGABYTES = "{:.0f} MB"
 SECONDS = "{:.1f} s"
 
 SYSTEMS = ("Postroom", "Celery", "Dramatiq", "Taskiq")
-LOADS = {"waits": "a job that waits 1 s", "awaits": "a job that awaits 1 s", "computes": "a job that computes"}
+LOADS = {"waits": "an I/O-bound job of 1 s", "awaits": "an async I/O-bound job of 1 s", "computes": "a CPU-bound job"}
 TUNED_SYSTEMS = {"Postroom": "postroom", "Celery, tuned": "celery tuned", "Dramatiq, tuned": "dramatiq tuned"}
-TUNED_LOADS = {"waits": LOADS["waits"], "brief": "a job that waits 50 ms", "computes": LOADS["computes"]}
+TUNED_LOADS = {"waits": LOADS["waits"], "brief": "an I/O-bound job of 50 ms", "computes": LOADS["computes"]}
 EVERYDAY_SYSTEMS = {"Postroom": "postroom", "Dramatiq": "dramatiq", "Dramatiq, tuned": "dramatiq tuned"}
+EVERYDAY_MEASURES = {
+    "the 95th percentile of the waits": ("p95_ms", "{:,.0f} ms"),
+    "the longest wait": ("longest_ms", "{:,.0f} ms"),
+    "a burst of 300 invitations": ("burst_seconds", SECONDS),
+}
 
 BASE = "100 jobs, 2 workers"
 FLEET = "100 jobs, 20 workers"
@@ -42,7 +47,8 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             if (row, system) != ("awaits", "Celery")
         },
         **{
-            f"a job that waits 50 ms: {system}": (f"brief/{system.lower()}/rate", "{:,.1f} / s") for system in SYSTEMS
+            f"an I/O-bound job of 50 ms: {system}": (f"brief/{system.lower()}/rate", "{:,.1f} / s")
+            for system in SYSTEMS
         },
         **{
             f"{what}, at full speed: {label}": (f"{row}/{contender}/steady", "{:,.1f} / s")
@@ -50,16 +56,13 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for label, contender in TUNED_SYSTEMS.items()
             if (row, contender) != ("computes", "celery tuned")
         },
-        "a job that computes, at full speed: Celery": ("computes/celery/steady", "{:,.1f} / s"),
+        "a CPU-bound job, at full speed: Celery": ("computes/celery/steady", "{:,.1f} / s"),
         "idle memory: `postroom worker`": ("idle/postroom/mb", MEGABYTES),
     },
     "everyday": {
         **{
-            f"the 95th percentile of the waits: {label}": (f"plain/{contender}/p95_ms", "{:,.0f} ms")
-            for label, contender in EVERYDAY_SYSTEMS.items()
-        },
-        **{
-            f"a burst of 300 invitations: {label}": (f"plain/{contender}/burst_seconds", SECONDS)
+            f"{measure}: {label}": (f"plain/{contender}/{figure}", form)
+            for measure, (figure, form) in EVERYDAY_MEASURES.items()
             for label, contender in EVERYDAY_SYSTEMS.items()
         },
         "the longest wait with `--memory 512MB`": ("small/postroom/longest_ms", "{:,.0f} ms"),
@@ -132,7 +135,7 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
 
 
 def write(case: str, figures: Mapping[str, Any]) -> None:
-    """Renews the table of this benchmark."""
+    """Renews the table of this benchmark, and for ``everyday`` also the README's chart."""
     text = PAGE.read_text("utf-8")
     table = re.search(rf"(?<=<!-- bench {case} -->\n)(?:\|.*\n)*", text)
     if table is None:
@@ -145,16 +148,16 @@ def write(case: str, figures: Mapping[str, Any]) -> None:
     lines = [f"| `make bench CASE={case}` | {machine} |", "|---|---|"]
     lines += [f"| {label} | {rows[label]} |" for label in ROWS[case] if label in rows]
     PAGE.write_text(text[: table.start()] + "\n".join(lines) + "\n" + text[table.end() :], "utf-8")
-    if case == "defaults":
-        _draw_defaults(rows)
+    if case == "everyday":
+        _draw_everyday(rows)
 
 
-def _draw_defaults(rows: Mapping[str, str]) -> None:
-    groups = {}
-    for what in LOADS.values():
-        shown = {system: rows.get(f"{what}: {system}") for system in SYSTEMS}
-        groups[what] = {system: float(rate.split()[0].replace(",", "")) for system, rate in shown.items() if rate}
-    CHART.write_text(chart.bars("Jobs a second on two cores, with no option set", groups), "utf-8")
+def _draw_everyday(rows: Mapping[str, str]) -> None:
+    groups = {
+        measure: {system: rows[f"{measure}: {system}"] for system in EVERYDAY_SYSTEMS}
+        for measure in EVERYDAY_MEASURES
+    }
+    CHART.write_text(chart.bars("Mixed traffic: shorter is better", groups), "utf-8")
 
 
 def _shown(figures: Any, path: str, form: str) -> str:

@@ -1,0 +1,27 @@
+"""The README's chart shows the figures of the page on performance."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from benchmarks import page
+
+
+def test_the_chart_agrees_with_the_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    committed = page.CHART.read_text("utf-8")
+    monkeypatch.setattr(page, "PAGE", Path(shutil.copy(page.PAGE, tmp_path)))
+    monkeypatch.setattr(page, "CHART", tmp_path / "chart.svg")
+    page.write("everyday", {})
+    assert page.CHART.read_text("utf-8") == committed
+
+    page.write("everyday", {"plain": {"postroom": {"p95_ms": 123456}}})
+    assert ">123,456 ms<" in page.CHART.read_text("utf-8")
+
+
+def test_the_page_has_a_row_for_each_label() -> None:
+    """A row whose label is unknown would be dropped when its table is renewed."""
+    text = page.PAGE.read_text("utf-8")
+    for rows in page.ROWS.values():
+        for label in rows:
+            assert f"| {label} |" in text
