@@ -93,6 +93,7 @@ nav:
       - A durable AI agent: how-to/agents.md
   - Queues:
       - Queues and workers: how-to/queues.md
+      - Zulip's routine: how-to/zulip.md
       - Batches: how-to/batches.md
       - Request and reply: how-to/requests.md
       - Other programs: how-to/foreign-programs.md

@@ -20,6 +20,7 @@ how-to/testing.md: test jobs pytest unittest mock eager debug
 how-to/flows.md: workflow chain group chord pipeline durable steps
 how-to/flow-failures.md: saga compensation workflow
 how-to/flow-changes.md: versioning workflow deploy
+how-to/zulip.md: queue processor supervisord nagios purge clear
 how-to/live-pages.md: websocket realtime browser
 how-to/errors.md: exceptions sentry self-hosted
 how-to/consumers.md: scale pool memory leak recycle thread safety

@@ -36,12 +36,14 @@ _VARYING = re.compile(
 )
 _LOOKS = (
     "cat ",
+    "grep ",
     "postroom search ada",
     "postroom doctor",
     "postroom job",
     "postroom queues",
     "postroom schedule --app",
     "postroom dead list",
+    "python manage.py postroom check",
     "python manage.py postroom queues",
 )
 """Commands that only look: they are repeated until what was done in the background shows."""

@@ -20,7 +20,7 @@ RABBITMQ = HOW_TO / "rabbitmq.md"
 ON_POSTGRESQL = (HOW_TO / "postgresql.md", HOW_TO / "fastapi.md", HOW_TO / "flask.md")
 TASKS = HOW_TO / "django-tasks.md"
 IN_A_BROWSER = (HOW_TO / "live-pages.md", HOW_TO / "push.md")  # test_live_page and test_push_page have them
-ON_RABBITMQ = (FOREIGN, RABBITMQ)
+ON_RABBITMQ = (FOREIGN, RABBITMQ, HOW_TO / "zulip.md")  # test_zulip_page has the last one
 ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, *ON_POSTGRESQL, TASKS)
 RUNNABLE = [page for page in pages() if page not in ELSEWHERE and any(block.run for block in blocks(page))]
 # Sentry's SDK imports every framework that is installed, in every process. The page's project has none of these.
@@ -99,6 +99,17 @@ def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNo
 @pytest.mark.rabbitmq
 def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))
+
+
+@pytest.mark.slow
+@pytest.mark.rabbitmq
+def test_the_examples_of_the_readme_run_on_rabbitmq(tmp_path: Path, rabbit_vhost: str) -> None:
+    sqlite_url = "sqlite:////srv/shop/postroom.db"
+    examples = [
+        structs.replace(block, text=block.text.replace(sqlite_url, "amqp://…"))
+        for block in blocks(ROOT / "README.md")
+    ]
+    Story(tmp_path, POSTROOM_BROKER=rabbit_vhost).tell(examples)
 
 
 @pytest.mark.slow
