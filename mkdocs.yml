@@ -154,6 +154,7 @@ nav:
       - System checks: reference/checks.md
       - Celery's settings: reference/celery.md
       - Message format: reference/messages.md
+      - What Postroom patches: reference/patches.md
   - Project:
       - Contents: contents.md
       - Upgrading: upgrading.md

@@ -36,3 +36,4 @@ operations.md: deploy systemd supervisor restart graceful shutdown logs
 containers.md: k8s compose health check liveness probe autoscaling
 concepts.md: delivery glossary
 performance.md: benchmark throughput latency speed
+reference/patches.md: monkeypatch internals
