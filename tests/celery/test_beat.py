@@ -6,7 +6,7 @@ import pytest
 
 from testbed.waiting import eventually
 
-from .without_redis import Site
+from .without_redis import BROKERS, Site
 
 TICKS = """
     @app.task(bind=True)
@@ -18,7 +18,7 @@ TICKS = """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("site", BROKERS, indirect=True)
 def test_entries_run_once_with_their_options(site: Site) -> None:
     site.write(f"""{TICKS}
     app.conf.beat_schedule = {{"an entry": {{"task": "tasks.tick", "schedule": 0.3, "args": ["entry"]}}}}

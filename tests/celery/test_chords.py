@@ -68,7 +68,7 @@ def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("site", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("site", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_a_chord_fails_if_a_task_of_its_header_is_revoked(site: Site) -> None:
     site.write()
     site.client("""

@@ -33,7 +33,15 @@ def caller(request, tmp_path):
         yield its
 
 
-@pytest.mark.parametrize("caller", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
+@pytest.mark.parametrize(
+    "caller",
+    [
+        "sqlite",
+        pytest.param("postgresql", marks=[pytest.mark.postgres, pytest.mark.slow]),
+        pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
+    ],
+    indirect=True,
+)
 def test_revoking_and_inspecting(caller, caplog):
     inspect = app.control.inspect()
     assert inspect.ping() is None

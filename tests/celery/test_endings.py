@@ -87,7 +87,7 @@ def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: P
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("project", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project) -> None:
     shop = Shop(project, BLOCKING)
     shop.python("""

@@ -234,11 +234,13 @@ def test_a_rate_limit_holds_up_no_other_task(local: Project) -> None:
     "integrations",
     [
         "auto_enabling_integrations=False, integrations=[CeleryIntegration()]",
+        "auto_enabling_integrations=True",
+        "auto_enabling_integrations=False",
         "default_integrations=False",
         "default_integrations=False, integrations=[CeleryIntegration()]",
         "default_integrations=False, integrations=[LoggingIntegration(event_level=logging.ERROR)]",
     ],
-    ids=["default and celery", "none", "celery", "logging"],
+    ids=["default and celery", "all", "default", "none", "celery", "logging"],
 )
 def test_sentry_reports_a_failure_once(local: Project, integrations: str) -> None:
     """An integration may have reported the exception, or the copy that Celery logs if it cannot be pickled."""

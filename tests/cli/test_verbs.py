@@ -212,34 +212,49 @@ def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None
 
 
 @pytest.mark.medium
-def test_the_dead_are_listed_shown_requeued_and_dropped(local: Project) -> None:
-    local.bury(13, 13, 14)
-    queue = local.invites
-    letters = [json.loads(line) for line in local.ok("dead", "list", queue, "--json").splitlines()]
+@pytest.mark.parametrize(
+    "project",
+    [
+        "sqlite",
+        pytest.param("postgresql", marks=[pytest.mark.postgres, pytest.mark.slow]),
+        pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
+    ],
+    indirect=True,
+)
+def test_the_dead_are_listed_shown_requeued_and_dropped(project: Project) -> None:
+    project.bury(13, 13, 14)
+    queue = project.invites
+    letters = [json.loads(line) for line in project.ok("dead", "list", queue, "--json").splitlines()]
     assert [letter["attempts"] for letter in letters] == [1, 1, 1]
     assert "KeyError" in letters[2]["reason"]
-    listed = local.ok("dead", "list", queue, "--error", "keyERROR")
+    listed = project.ok("dead", "list", queue, "--error", "keyERROR")
     assert letters[2]["id"] in listed
     assert letters[0]["id"] not in listed
-    assert "the latest 1 of 3" in local.ok("dead", "list", queue, "-n", "1")
+    assert "the latest 1 of 3" in project.ok("dead", "list", queue, "-n", "1")
 
-    shown = local.ok("dead", "show", queue, letters[2]["id"])
+    shown = project.ok("dead", "show", queue, letters[2]["id"])
     assert '"email": "2@example.com"' in shown
     assert "Traceback (most recent call last)" in shown
     assert "KeyError: 'fourteen'" in shown
-    whole = json.loads(local.ok("dead", "show", queue, letters[0]["id"], "--json"))
+    whole = json.loads(project.ok("dead", "show", queue, letters[0]["id"], "--json"))
     assert whole["payload"]["team"] == 13
 
-    assert local.ok("dead", "requeue", queue, "--error", "fourteen") == f"1 dead letter of {queue} requeued\n"
-    assert local.ok("dead", "requeue", queue, letters[0]["id"]) == f"1 dead letter of {queue} requeued\n"
-    assert (local.figures(queue)["ready"], local.figures(queue)["dead"]) == (2, 1)
-    assert local.command("dead", "drop", queue, "--all").status == 2
-    assert local.ok("dead", "drop", queue, "--all", "--yes") == f"1 dead letter of {queue} dropped\n"
-    assert "no dead letters" in local.ok("dead", "list", queue)
+    assert project.ok("dead", "requeue", queue, "--error", "fourteen") == f"1 dead letter of {queue} requeued\n"
+    assert project.ok("dead", "requeue", queue, letters[0]["id"]) == f"1 dead letter of {queue} requeued\n"
+    assert (project.figures(queue)["ready"], project.figures(queue)["dead"]) == (2, 1)
+    assert project.command("dead", "drop", queue, "--all").status == 2
+    assert project.ok("dead", "drop", queue, "--all", "--yes") == f"1 dead letter of {queue} dropped\n"
+    assert "no dead letters" in project.ok("dead", "list", queue)
 
 
 @pytest.mark.medium
-def test_dead_letters_of_all_queues_are_grouped_by_error(local: Project) -> None:
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def test_dead_letters_of_all_queues_are_grouped_by_error(
+    local: Project, kind: str, request: pytest.FixtureRequest
+) -> None:
+    if kind == "rabbitmq":
+        node = request.getfixturevalue("rabbit_node")
+        local.environment["POSTROOM_BROKER"] = local.broker = node.add_vhost(new_id())
     reasons = [*(f"ValueError: no user {n} in 'team {n}'" for n in range(3000)), "KeyError: 'x'"]
     broker = connect(local.broker)
     letters = [Message(new_id(), b"1", {REASON: reason, DIED: 7.0}, 1.0) for reason in reasons]

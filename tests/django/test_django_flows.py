@@ -10,7 +10,7 @@ __all__ = ["migrated_ledger", "shop", "unmigrated"]
 
 
 @pytest.mark.slow
-@on("postgres", "mariadb")
+@on("sqlite", "postgres", "mariadb")
 def test_a_killed_flow_has_each_effect_once(shop: Shop) -> None:
     order = [{"number": 1, "do": "die after the commit"}, {"number": 2}, {"number": 3, "do": "fail"}]
     shop.broker.publish("orders", [_message(json.dumps(order))], 0, 10)

@@ -210,7 +210,7 @@ with transaction.atomic():
 
 
 @pytest.mark.slow
-@on("sqlite", "postgres")
+@on("sqlite", "postgres", "mariadb")
 def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
     assert shop.consumer("deposits").wait(PATIENCE) < 0

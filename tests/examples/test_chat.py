@@ -102,6 +102,17 @@ def test_from_sign_up_to_five_hundred_invitations(start: Callable[..., Run], bro
     assert run.files() == []
 
 
+@pytest.mark.slow
+def test_a_guest_who_does_not_join_is_reminded(start: Callable[..., Run]) -> None:
+    run = start("--port", str(free_ports(1)[0]), CHAT_REMIND_AFTER="10")
+    browser = Browser(run.url)
+    browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
+    browser.post("/t/babbage/invite/", addresses="guest@example.com")
+    eventually(lambda: "follow_up" in browser.get("/queues/flows/"))
+    eventually(lambda: ">reminded<" in browser.get("/t/babbage/people/"))
+    eventually(lambda: mails_to(browser, "guest@") == 2)
+
+
 @contextlib.contextmanager
 def sqlite_away(run: Run) -> Iterator[None]:
     """Somebody else keeps the broker's file to himself."""
@@ -188,6 +199,26 @@ def test_it_goes_on_without_the_broker_until_it_is_killed(
 def mails_to(browser: Browser, address: str) -> int:
     """How many mails to it have been sent."""
     return len(re.findall(r'href="/mailbox/\d+/"', browser.get(f"/mailbox/?to={address}")))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="looks for what is left in /proc")
+def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[..., Run]) -> None:
+    run = start("--port", str(free_ports(1)[0]), **SOON)
+    browser = Browser(run.url)
+    browser.post("/sign-in/", username="demo@example.com", password="let-me-in-please")
+    browser.post("/t/babbage/c/lunch/", text="@Grace, a moth?")
+    eventually(lambda: re.search("push_unread 01.* succeeded in ", run.said()))  # between her push and her mail
+    for part in ("mail.catcher", "--each"):
+        os.kill(next(pid for pid, command in run.processes().items() if part in command), signal.SIGKILL)
+    eventually(lambda: run.said().count("was killed by SIGKILL") == 2)
+    browser.post("/t/babbage/invite/", addresses="guest@example.com")
+    eventually(lambda: "guest@example.com" in browser.get("/mailbox/"))
+    eventually(lambda: mails_to(browser, "grace@") == 1)
+    run.process.terminate()
+    assert run.process.wait(PATIENCE) == 0
+    assert run.processes() == {}
+    assert run.files() == []
 
 
 @pytest.mark.slow

@@ -124,7 +124,9 @@ def test_the_file_is_locked_while_revocations_are_read(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
-@pytest.mark.parametrize(("server", "stream"), [(uvloop, REVOKED)], indirect=["server"], ids=["revocations"])
+@pytest.mark.parametrize(
+    ("server", "stream"), [(asyncio, EVENTS), (uvloop, REVOKED)], indirect=["server"], ids=["events", "revocations"]
+)
 def test_the_virtual_host_is_recreated_and_then_briefly_refuses_the_user(server, stream, broker_url, rabbit_node):
     old_token, old_position = token(""), position(server)
     vhost, refused = broker_url.rpartition("/")[2], Event()

@@ -166,7 +166,7 @@ def test_it_falls_back_and_resumes_after_being_offline(
     expect(page, [1, 2, 3])
 
 
-@pytest.mark.parametrize("transport", ["stream"])
+@pytest.mark.parametrize("transport", ["stream", "poll"])
 @on_sqlite
 def test_without_websockets_eight_tabs_get_everything_also_when_some_are_closed(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
@@ -264,7 +264,7 @@ def test_a_page_from_an_unknown_position_is_loaded_again_once(
 STATES = "published.map(({ payload, state }) => `${payload.text} ${state}`)"
 
 
-@pytest.mark.parametrize("transport", ["websocket", "stream"])
+@pytest.mark.parametrize("transport", ["websocket", "poll", "stream"])
 @on_sqlite
 def test_what_is_published_offline_is_sent_in_order_when_it_is_back(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str

@@ -26,8 +26,8 @@ OF_PROCESSORS = (
     "push",
     "error-flood",
 )
-ON_POSTGRESQL = ("night", "safe-defaults")
-ON_RABBITMQ = ("poison-neighbours", "cluster-kill")
+ON_POSTGRESQL = ("live-resume", "night", "safe-defaults")
+ON_RABBITMQ = ("poison-neighbours", "live-resume", "night", "cluster-kill")
 ON_A_SHARED_NODE = ("alarm", "long-jobs")
 
 WITH_THEIR_OWN_TESTS = (

@@ -205,7 +205,12 @@ pytest.main(["-p", "postroom.testing.plugin"])
 
 @pytest.mark.parametrize(
     "command",
-    ["postroom worker", "process_queue --all", "purge_queue email --yes"],
+    [
+        "postroom worker",
+        "process_queue --all",
+        "purge_queue email --yes",
+        pytest.param("postroom run", marks=pytest.mark.slow),
+    ],
 )
 def test_our_django_commands_say_one_line(command: str) -> None:
     status, output = python("manage.py", *command.split())

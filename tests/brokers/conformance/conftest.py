@@ -14,7 +14,7 @@ MARKS = {
     "postgresql": [pytest.mark.postgres],
     "pgbouncer": [pytest.mark.postgres, pytest.mark.slow],
 }
-SAME_BEHIND_A_POOLER = {"deploys", "interrupted", "keys", "limits", "reading", "urgent"}
+SAME_BEHIND_A_POOLER = {"deploys", "interrupted", "reading", "urgent"}
 """A pooler changes how sessions connect, wake and die, which other files test. These use it only in a long run."""
 
 

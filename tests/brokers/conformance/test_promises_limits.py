@@ -46,6 +46,18 @@ def test_one_consumer_has_them_until_it_leaves(site: Site, broker: Broker, queue
     assert taken(second, queue, 2) == sorted(ids(last))
 
 
+@pytest.mark.slow
+def test_another_consumer_takes_over_the_limited_events_of_a_dead_one(site: Site, broker: Broker, queue: str) -> None:
+    broker.publish(queue, sent := counted(3), 0, 30)
+    dying, heir = site.mortal(), site.consumer()
+    dying.subscribe_limited(queue, 10)
+    dying.next(queue, 3)
+    heir.subscribe_limited(queue, 10)
+    dying.crash()
+    site.skip_lease(dying)
+    assert taken(heir, queue, 3) == sorted(ids(sent))
+
+
 def test_delayed_ones_and_those_of_other_programs_are_counted_too(site: Site, broker: Broker, queue: str) -> None:
     if broker.keeps_lines:
         pytest.skip("the broker counts for all consumers")

@@ -215,6 +215,25 @@ def rabbit_version(node: RabbitNode) -> tuple[int, ...]:
 
 
 @pytest.mark.slow
+def test_the_doctor_reports_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
+    """RabbitMQ leaves it so if its only node is killed while it creates the queue."""
+    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
+        for queue in (topology.main_queue("cut-off"), topology.dead_queue("cut-off")):
+            connection.channel().queue_declare(queue.name, durable=True, arguments=queue.options["arguments"])
+        node.kill()
+        with pytest.raises(pika.exceptions.AMQPError):
+            connection.process_data_events(10)
+    node.start()
+    report = command(node, tmp_path, "doctor", management=node.management_url).stdout
+    assert "problem  queue cut-off.dead: RabbitMQ did not answer" in report
+    assert "problem  queue cut-off:" not in report
+    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
+        connection.channel().queue_delete("cut-off.dead")
+    broker.add_dead("cut-off", [Message(new_id(), b"{}", {}, time.time())])
+    assert broker.figures("cut-off").dead == 1
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("quick_statistics", "steady_rates")
 def test_a_queue_its_shards_and_urgent_queues_count_for_in_hand_and_rate(node: RabbitNode, broker: Broker) -> None:
     broker.declare("spread")

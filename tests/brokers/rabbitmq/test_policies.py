@@ -379,6 +379,21 @@ def test_a_consumer_logs_that_dead_letters_are_deleted(host: Host, caplog: pytes
     assert caplog.text.count("mails still has 3 dead letters after one was added") == 1
 
 
+@pytest.mark.slow
+def test_delays_take_only_the_queues_that_they_need(rabbit_node: RabbitNode) -> None:
+    url = rabbit_node.add_vhost("few-queues")
+    rabbit_node.evaluate('ok = rabbit_vhost_limit:set(<<"few-queues">>, [{<<"max-queues">>, 12}], <<"tests">>)')
+    events = [Message(new_id(), b"{}", {}, time.time()) for _ in range(3)]
+    with closing(connect(url)) as broker:
+        broker.publish("mails", events[:1], 1, 30)
+        with pytest.raises(NotPublished, match=r"need 11 more delay queues.*max-queues"):
+            broker.publish("mails", events[1:2], 3600, 30)
+        broker.publish("mails", events[2:], 3, 30)
+        with closing(Consumer(broker)) as consumer:
+            assert [each.message.id for each in consumer.take("mails", 2)] == [events[0].id, events[2].id]
+    rabbit_node.delete_vhost("few-queues")
+
+
 @pytest.mark.medium
 def test_delay_queues_that_cannot_be_probed_are_not_checked(host: Host) -> None:
     host.publish(delay=1)

@@ -60,6 +60,8 @@ def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.Complet
     ("suffix", "arguments", "difference"),
     [
         ("", {"x-message-ttl": 5}, "its x-message-ttl is '5', and must not be set"),
+        ("", {"x-max-priority": 5}, "its x-max-priority is '5', and must not be set"),
+        ("", {"x-queue-type": "quorum", "x-max-length": 5}, "its x-max-length is '5', and must not be set"),
         ("", {"x-queue-type": "quorum", "x-delivery-limit": 5}, "its x-delivery-limit is '5', and must not be set"),
         ("", {"x-dead-letter-exchange": "theirs"}, "its x-dead-letter-exchange is 'theirs', not ''"),
         (".dead", {"x-queue-type": "classic"}, "its x-queue-type is 'classic', not 'quorum'"),

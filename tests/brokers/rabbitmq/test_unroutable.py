@@ -5,11 +5,13 @@ import gc
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 
 import pika
 import pytest
 
+from postroom.base.policy.checks import CheckState
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
@@ -242,6 +244,20 @@ def test_a_program_may_end_while_it_frees_them(
     broker.publish("good", messages(5), 1, 30)
     eventually(lambda: broker.figures("good").ready == 7)
     assert caught(url).message_count == 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("rabbit_installed")
+def test_a_node_without_dead_letter_workers_is_reported_and_a_restart_frees_its_events() -> None:
+    with RabbitNode() as node, closing(RabbitMQBroker(node.url, None)) as broker:
+        broker.publish("good", messages(1), 1, 30)
+        eventually(lambda: broker.figures("good").ready == 1)
+        node.evaluate("ok = supervisor:terminate_child(rabbit_sup, rabbit_fifo_dlx_sup)")
+        broker.publish("good", sent := messages(MANY), 1, 30)
+        assert [each.state for each in broker.hazards()] == [CheckState.DELAYS_BLOCKED]
+        node.restart()
+        with closing(RabbitMQBroker(node.url, None)) as after:
+            eventually(lambda: {each.id for each in sent} <= {each.id for each in after.peek("good", 1000)})
 
 
 def caught(url: str) -> Any:

@@ -38,7 +38,6 @@ def test_healthz_answers_with_in_process(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
 def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -> None:
     stage, (port,) = anywhere, free_ports(1)
     stage.broker.declare("plain")

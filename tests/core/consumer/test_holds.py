@@ -53,11 +53,8 @@ def test_a_queue_waits_for_the_hold_of_a_last_attempt_and_then_goes_on(anywhere,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("anywhere", "queue"),
-    [("sqlite", "plain"), ("sqlite", "limited"), pytest.param("rabbitmq", "plain", marks=pytest.mark.rabbitmq)],
-    indirect=["anywhere"],
-)
+@pytest.mark.parametrize("queue", ["plain", "limited"])
+@on_sqlite_and_rabbitmq
 def test_the_hold_of_a_queue_is_no_problem_and_outlives_its_consumer_until_a_resume(anywhere, queue):
     stage = anywhere
     stage.publish(queue, *events(0, 1, 2, 3, after=HOUR))
@@ -100,7 +97,9 @@ def test_a_key_waits_for_its_hold_and_other_keys_do_not(anywhere, queue, header)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    "anywhere", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
+)
 def test_a_held_key_is_no_stall_and_outlives_its_consumer(anywhere):
     """On RabbitMQ the consumer keeps the hold."""
     stage = anywhere
@@ -119,7 +118,7 @@ def test_a_held_key_is_no_stall_and_outlives_its_consumer(anywhere):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
+@on_sqlite_and_rabbitmq
 def test_events_that_were_sent_ahead_are_recalled(anywhere):
     stage = anywhere
     stage.publish("plain", *events(*range(300)), {"n": "refused", "after": HOUR}, {"n": "slow", "seconds": 1})

@@ -117,7 +117,6 @@ def test_several_in_hand_when_an_executor_dies(simulated: SimulatedStage) -> Non
 
 
 @pytest.mark.medium
-@on_sqlite
 def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None:
     for key in "ab":
         publish(stage, "ordered", key, {"n": f"{key}-0", "do": "gate"}, *({"n": f"{key}-{n}"} for n in range(1, 20)))
@@ -165,7 +164,6 @@ def test_the_next_consumer_knows_the_attempts_of_an_event_that_is_retried_in_pla
 
 
 @pytest.mark.medium
-@on_sqlite
 def test_a_pause_and_a_resume_keep_the_order(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     consumer = stage.consumer("--queue", "ordered", app=APP)

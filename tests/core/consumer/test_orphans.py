@@ -115,7 +115,11 @@ def test_outages_lose_and_repeat_no_task(simulated, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("project", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
+@pytest.mark.parametrize(
+    "project",
+    [pytest.param("postgresql", marks=pytest.mark.postgres), pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)],
+    indirect=True,
+)
 def test_on_a_server_an_orphan_finishes_or_is_terminated_or_crashes(project):
     shop = Shop(
         project,

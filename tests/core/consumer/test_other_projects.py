@@ -35,7 +35,6 @@ def run(project: Project, tmp_path: Path) -> Iterator[Run]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_another_project_consumes_the_same_queue(project: Project, run: Run) -> None:
     project.ok("declare", project.invites)
     run("monday", "shop")

@@ -54,7 +54,7 @@ def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywher
 
 @pytest.mark.slow
 @MODES
-@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
 def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     anywhere.publish("limited", *({"n": n} for n in range(4)))
     anywhere.publish("batches", {"n": 4}, {"n": 5})
@@ -163,13 +163,11 @@ def test_an_outbox_that_cannot_be_read_is_a_failure(stage, mode):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("when", ["at the start", "later"])
 @pytest.mark.parametrize(
-    ("anywhere", "when"),
-    [
-        pytest.param("postgresql", "later", marks=pytest.mark.postgres),
-        pytest.param("rabbitmq", "at the start", marks=pytest.mark.rabbitmq),
-    ],
-    indirect=["anywhere"],
+    "anywhere",
+    [pytest.param("postgresql", marks=pytest.mark.postgres), pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)],
+    indirect=True,
 )
 def test_an_unreachable_broker_is_a_failure(anywhere, when):
     stage, port = anywhere, urlsplit(anywhere.url).port

@@ -26,6 +26,7 @@ WAYS = [
     ("sqlite", "sqlite"),
     pytest.param(("sqlite", "rabbitmq"), marks=pytest.mark.rabbitmq),
     pytest.param(("rabbitmq", "sqlite"), marks=pytest.mark.rabbitmq),
+    pytest.param(("rabbitmq", "rabbitmq"), marks=pytest.mark.rabbitmq),
 ]
 
 

@@ -115,8 +115,8 @@ def test_a_consumer_with_a_tmp_of_its_own(local: Project) -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_that_hangs_and_a_consumer_that_stops(local: Project) -> None:
-    workers = local.folder / "shop" / "workers.py"
+def test_a_worker_that_hangs_and_a_consumer_that_stops(project: Project) -> None:
+    workers = project.folder / "shop" / "workers.py"
     hangs = """import time
 
 def hang():
@@ -129,27 +129,27 @@ def hang():
 """
     text = workers.read_text().replace("@assign_queue(invites)", "@assign_queue(invites, timeout=1)")
     workers.write_text(hangs + text + "    if event.team == 15:\n        hang()\n")
-    invites = local.invites
-    event = local.ok("publish", invites, '{"email": "a@example.com", "team": 15}').strip()
-    consumer = local.start("process_queue", "--queue", invites, "--grace", str(PATIENCE), "--kill-after", "600")
+    invites = project.invites
+    event = project.ok("publish", invites, '{"email": "a@example.com", "team": 15}').strip()
+    consumer = project.start("process_queue", "--queue", invites, "--grace", str(PATIENCE), "--kill-after", "600")
     try:
-        eventually(lambda: check(local, "worker").status == 1, consumer)
-        said = check(local, "worker").out
+        eventually(lambda: check(project, "worker").status == 1, consumer)
+        said = check(project, "worker").out
         assert re.search(rf"{event} has run for \d+ s of its 1 s, in consumer {invites} .*\[long-running\]", said)
         assert re.search(r"next: .*postroom running ", said)
         assert re.search(rf"'{invites} running'=(?!0s)\d", said)
-        figures = local.figures(invites)
+        figures = project.figures(invites)
         assert figures["in_hand"] == 1
         assert figures["running"]["event"] == event
         assert figures["running"]["seconds"] > 0.5
-        assert f"{event} RUNS TOO LONG" in local.ok("queues", invites)
-        assert re.search(rf"warning  queue {invites}: {event} has run for \d+ s", local.ok("doctor"))
+        assert f"{event} RUNS TOO LONG" in project.ok("queues", invites)
+        assert re.search(rf"warning  queue {invites}: {event} has run for \d+ s", project.ok("doctor"))
 
         consumer.terminate()
         stopping = "is stopping, and no other serves it [stopping]"
-        eventually(lambda: stopping in check(local, "worker").out, consumer)
-        assert check(local, "consumers").status < 2
-        eventually(lambda: "its worker is stopping" in local.ok("doctor"), consumer)
+        eventually(lambda: stopping in check(project, "worker").out, consumer)
+        assert check(project, "consumers").status < 2
+        eventually(lambda: "its worker is stopping" in project.ok("doctor"), consumer)
         consumer.terminate()
         assert consumer.wait(PATIENCE) == 0
     finally:
@@ -197,36 +197,37 @@ def test_events_that_need_newer_code(local: Project) -> None:
 
 
 @pytest.mark.slow
-def test_a_backlog_and_a_stuck_worker(local: Project) -> None:
+@pytest.mark.parametrize("project", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
+def test_a_backlog_and_a_stuck_worker(project: Project) -> None:
     """A worker that does one event a second, and then one for a minute."""
-    workers = local.folder / "shop" / "workers.py"
+    workers = project.folder / "shop" / "workers.py"
     workers.write_text(
         "import time\n"
         + workers.read_text()
         .replace("@assign_queue(invites)", "@assign_queue(invites, steady=(1, 1000), burst=(2, 900))")
         .replace("    if event.team == 13:", "    time.sleep(event.team / 10)\n    if event.team == 13:", 1)
     )
-    local.ok("declare", local.invites)
-    with consuming(local) as consumer:
-        publish(local, *[5] * 30, 600, 5)
-        eventually(lambda: local.figures(local.invites)["rate"] > 0, consumer)
-        result = check(local, "queues")
+    project.ok("declare", project.invites)
+    with consuming(project) as consumer:
+        publish(project, *[5] * 30, 600, 5)
+        eventually(lambda: project.figures(project.invites)["rate"] > 0, consumer)
+        result = check(project, "queues")
         assert result.status == 1, result
         assert re.search(
             r"waiting need about \d+ s to clear, above 2 s \(in a burst\).* \[backlog-burst\]", result.out
         )
         assert ";1;1000" in result.out
-        result = check(local, "queues", "--burst", "1,2", "--steady", "1,2")
+        result = check(project, "queues", "--burst", "1,2", "--steady", "1,2")
         assert result.status == 2, result
-        result = check(local, "queues", "--burst", "500,900")
+        result = check(project, "queues", "--burst", "500,900")
         assert result.status == 0, result
         time.sleep(1)
-        steady = check(local, "queues", "--steady-after", "1").out
+        steady = check(project, "queues", "--steady-after", "1").out
         assert re.search(r"\(not emptied for 1 s\).* \[backlog-steady\]", steady)
-        eventually(lambda: "[stuck]" in check(local, "queues", "--stuck", "3").out, consumer)
-        result = check(local, "worker", "--stuck", "3")
+        eventually(lambda: "[stuck]" in check(project, "queues", "--stuck", "3").out, consumer)
+        result = check(project, "worker", "--stuck", "3")
         assert result.status == 2, result
-        assert f"postroom running {local.invites}" in result.out
+        assert f"postroom running {project.invites}" in result.out
         consumer.kill()
 
 

@@ -104,21 +104,21 @@ def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Proj
 
 
 @pytest.mark.slow
-def test_a_job_that_deploys_cut_off(local: Project) -> None:
-    edit(local, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
-    publish(local, 1)
-    local.environment["POSTROOM_RELEASE"] = "v7"
+def test_a_job_that_deploys_cut_off(project: Project) -> None:
+    edit(project, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
+    publish(project, 1)
+    project.environment["POSTROOM_RELEASE"] = "v7"
 
     def runs() -> bool:
-        with closing(connect(local.broker)) as broker:
-            reports = broker.reports({local.invites: 1}, 2)
+        with closing(connect(project.broker)) as broker:
+            reports = broker.reports({project.invites: 1}, 2)
         return any(each.running and each.release == "v7" and each.processes[0].memory for each in reports)
 
     for times in (1, 2):
-        with running(local, "process_queue", "--queue", local.invites, "--grace", "0.1") as consumer:
+        with running(project, "process_queue", "--queue", project.invites, "--grace", "0.1") as consumer:
             eventually(runs, consumer)
-        assert ("[cut-off]" in check(local, "worker").out) is (times == 2)
-    said = check(local).out
+        assert ("[cut-off]" in check(project, "worker").out) is (times == 2)
+    said = check(project).out
     assert re.search(r"cut off the job \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
 
 

@@ -128,6 +128,7 @@ price({});
 """
 BUILDS = {
     "rollup": "rollup main.js -d out -p node-resolve --sourcemap --sourcemapDebugIds",
+    "vite": "vite build --outDir out --sourcemap",
     "esbuild": "esbuild main.js --bundle --minify --sourcemap --outdir=out --entry-names=[name]-[hash]",
 }
 
@@ -137,7 +138,7 @@ def bundlers(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the newest bundlers and Sentry's library."""
     folder = tmp_path_factory.mktemp("npm")
     (folder / "package.json").write_text('{"private": true, "type": "module"}')
-    packages = ["@sentry/browser", "rollup", "@rollup/plugin-node-resolve", "esbuild"]
+    packages = ["@sentry/browser", "rollup", "@rollup/plugin-node-resolve", "vite", "esbuild"]
     subprocess.run(["npm", "install", "--no-audit", "--no-fund", *packages], cwd=folder, check=True)
     return folder
 
@@ -150,6 +151,7 @@ def test_builds_of_real_bundlers(
     shutil.rmtree(bundlers / "out", ignore_errors=True)
     (bundlers / "prices.js").write_text(PRICES)
     (bundlers / "main.js").write_text(MAIN.replace("KEY", KEY))
+    (bundlers / "index.html").write_text('<!doctype html><script type="module" src="./main.js"></script>')
     path = f"{bundlers}/node_modules/.bin:{os.environ['PATH']}"
     subprocess.run(BUILDS[bundler].split(), cwd=bundlers, env={**os.environ, "PATH": path}, check=True)
     shutil.copytree(bundlers / "out", tmp_path, dirs_exist_ok=True)
