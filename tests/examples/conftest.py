@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import PATIENCE, STARTING, eventually
 
 CHAT = Path(__file__).parents[2] / "examples" / "chat"
 
@@ -33,7 +33,11 @@ class Run:
                 stderr=log,
                 start_new_session=True,
             )
-        eventually(lambda: self.process.poll() is not None or self._is_there(until))
+        try:
+            eventually(lambda: self.process.poll() is not None or self._is_there(until), seconds=STARTING)
+        except BaseException:
+            self.end()
+            raise
 
     def _is_there(self, until: str) -> bool:
         return any(self.tmp.glob(f"{until}*")) if until else "Ctrl-C" in self.said()
