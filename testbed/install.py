@@ -6,6 +6,7 @@ It runs in a new environment, so it uses only the standard library.
 import re
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterable, Iterator
 
@@ -18,10 +19,14 @@ OPTIONS = ("--no-compile", "--disable-pip-version-check", "--progress-bar=off", 
 def main(extra: str) -> int:
     began = time.monotonic()
     command = [sys.executable, "-u", "-m", "pip", "install", *OPTIONS, "--editable", f".[{extra}]"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as pip:
-        assert pip.stdout is not None
-        for step in steps_in(pip.stdout):
-            print(f"{time.monotonic() - began:5.0f} s  {step}", file=sys.stderr, flush=True)
+    with tempfile.TemporaryFile("w+") as warnings:
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=warnings, text=True) as pip:
+            assert pip.stdout is not None
+            for step in steps_in(pip.stdout):
+                print(f"{time.monotonic() - began:5.0f} s  {step}", file=sys.stderr, flush=True)
+        if pip.returncode:
+            warnings.seek(0)
+            sys.stderr.write(warnings.read())
     return pip.returncode
 
 
