@@ -374,7 +374,7 @@ class MemoryBroker(Broker):
         yield risk(
             "postroom.W005",
             f"{self.url} lives inside one process: nothing is kept, and no other process sees it",
-            "set the broker to sqlite:///postroom.db or amqp://…, but for tests",
+            "set the broker to sqlite:///postroom.db or amqp://…, except in tests",
         )
 
     def close(self) -> None:
