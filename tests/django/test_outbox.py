@@ -338,7 +338,7 @@ def test_a_database_that_was_not_migrated(tmp_path: Path, database: Database) ->
     assert ended.returncode == 1
     assert ended.stderr.strip().splitlines()[-1] == (
         "postroom.errors.OutboxError: database 'default' has no outbox for the job of queue 'invites': "
-        "`manage.py migrate --database default` makes it"
+        "`manage.py migrate --database default` creates it"
     )
     ended = shop.python("-c", HEAD + "invite('a@x', using='elsewhere')")
     assert "using='elsewhere' names no database of DATABASES; there are default, other" in ended.stderr

@@ -38,7 +38,7 @@ def test_the_bound_database_may_be_the_broker(shop: Shop, bind_first: bool) -> N
 
 @on_sqlite
 def test_what_cannot_be_bound(shop: Shop) -> None:
-    with pytest.raises(SettingsError, match="takes no Session"):
+    with pytest.raises(SettingsError, match="does not accept Session"):
         bind(Session(shop.engine))
     bind(shop.engine)
     configure(broker="database")
