@@ -4,6 +4,7 @@ import signal
 import sqlite3
 import uuid
 from contextlib import closing
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -32,6 +33,14 @@ def stage(request, tmp_path):
         server.drop(name)
 
 
+def has_stopped(process):
+    """The other threads of a process run on until one of them has handled the signal."""
+    try:
+        return all("(stopped)" in file.read_text() for file in Path(f"/proc/{process.pid}/task").glob("*/status"))
+    except OSError:  # A thread has just ended.
+        return False
+
+
 def freeze_until_its_lease_expires(stage, consumer):
     """Stops a consumer, but not its executor. The lock keeps the consumer from being stopped in a transaction."""
     if stage.url.startswith("sqlite"):
@@ -41,6 +50,7 @@ def freeze_until_its_lease_expires(stage, consumer):
     with closing(connection):
         connection.execute(f"UPDATE {table} SET lease = 0")
         consumer.send_signal(signal.SIGSTOP)
+        stage.until(lambda: has_stopped(consumer))
         connection.commit()
 
 
