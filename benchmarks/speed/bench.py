@@ -176,3 +176,7 @@ def _medians(found: list[Figures]) -> Figures:
 
 def rounded(figures: Figures) -> Figures:
     return {figure: float(f"{value:.5g}") for figure, value in figures.items()}
+
+
+def python_version(python: str) -> str:
+    return subprocess.check_output([python, "--version"], text=True).split()[1]

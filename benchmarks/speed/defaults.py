@@ -26,7 +26,7 @@ from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-from .bench import PEERS_PYTHON, Figures, Rounds, rounded
+from .bench import PEERS_PYTHON, Figures, Rounds, python_version, rounded
 
 APP = "benchmarks.apps.defaults"
 PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
@@ -89,6 +89,7 @@ ROWS = {
 def run(short: bool = False, row: str | None = None) -> Result:
     """The short form only runs ``postroom worker``, for three seconds."""
     result = Result("defaults")
+    result.note(python=python_version(PYTHON))
     with RabbitNode() as node:
         for name, load in ROWS.items():
             if row not in (None, name):

@@ -22,7 +22,7 @@ from testbed.result import Result, progress
 from testbed.scene import Scene, scene
 from testbed.waiting import PATIENCE
 
-from .bench import PEERS_PYTHON, Figures, rounded
+from .bench import PEERS_PYTHON, Figures, python_version, rounded
 
 APP = "benchmarks.apps.everyday"
 PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
@@ -51,6 +51,7 @@ MEMORY_TO_TUNED = 1.6
 def run(short: bool = False, row: str | None = None) -> Result:
     """The short form only shows that ``postroom worker`` runs two seconds of the traffic."""
     result = Result("everyday")
+    result.note(python=python_version(PYTHON))
     with RabbitNode() as node:
         for name in ROWS:
             if row not in (None, name):
