@@ -128,6 +128,7 @@ def test_other_set_ups(database: Database, tmp_path: Path, plugin: bool, more: s
     assert (status == 0, "remove_table" not in said) == (passes, passes), said
 
 
+@pytest.mark.medium
 def test_a_revision_creates_the_tables(database: Database, tmp_path: Path) -> None:
     revise(tmp_path, "broker=False")
     status, said = alembic(tmp_path, database.url, "upgrade", "head")

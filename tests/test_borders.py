@@ -11,6 +11,8 @@ import postroom
 from postroom import extend
 from tests.borders import Source, violations
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture(scope="module")
 def source():

@@ -4,8 +4,9 @@
 the marker of another tier, or its fixtures imply one:
 
 - A test that needs a program other than PostgreSQL and RabbitMQ is slow. The marker ``medium`` overrides this.
-- If a parameter repeats a test on a server, that case is medium on PostgreSQL and slow on any other server. The
-  conformance suite is exempt, because the broker is what it tests.
+- If a parameter repeats a test on a server, that case is medium on PostgreSQL and slow on any other server.
+- In the conformance suite the broker is what is tested, so its cases are medium on both servers. Those of the basic
+  promises, and those that catch a mutant, are short.
 """
 
 from collections import Counter
@@ -15,10 +16,13 @@ from pathlib import Path
 import pytest
 
 from testbed.installed import NOT_INSTALLED
+from tests import mutants
 from tests.django_projects.collection import Check
 
 TESTS = Path(__file__).resolve().parent
 CONFORMANCE = "tests/brokers/conformance/"
+BASIC_PROMISES = ("test_promises_publish.py", "test_promises_hold.py")
+CATCH_MUTANTS = {mutant.caught_by for mutant in mutants.load()}
 
 
 class Tier(IntEnum):
@@ -103,7 +107,12 @@ def _tier_of(item: pytest.Item) -> Tier:
     else:
         tier = Tier.short
     if item.nodeid.startswith(CONFORMANCE):
-        return tier
+        is_essential = item.path.name in BASIC_PROMISES or CATCH_MUTANTS & {
+            item.nodeid,
+            item.nodeid.partition("[")[0],
+        }
+        needs_server = markers & TIER_OF_A_REPEAT.keys()
+        return max(tier, Tier.medium) if needs_server and not is_essential else tier
     return max([tier, *(TIER_OF_A_REPEAT.get(name, tier) for name in _markers_of_parameters(item))])
 
 

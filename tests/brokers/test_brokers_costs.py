@@ -161,6 +161,7 @@ def test_a_lookup_in_the_history_reads_no_other_segment(meter):
     assert_constant(meter, look_up, record, few=1)
 
 
+@pytest.mark.medium
 def test_a_look_at_a_queue_reads_no_other_queue(meter):
     def look(broker):
         queue = new_queue()

@@ -114,6 +114,7 @@ def test_all_entries_are_left_to_a_scheduler_of_the_projects_own(site: Site) -> 
     assert {line.split()[1] for line in site.notes()} == {"beat"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("settings", "cleans"),
     [

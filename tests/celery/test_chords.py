@@ -121,6 +121,7 @@ def test_nested_groups_and_added_tasks(site: Site) -> None:
     """)
 
 
+@pytest.mark.medium
 def test_the_parts_are_counted_once_however_many_there_are(site: Site) -> None:
     site.write()
     site.client("""

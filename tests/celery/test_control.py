@@ -33,6 +33,7 @@ def caller(request, tmp_path):
         yield its
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "caller",
     [

@@ -49,6 +49,7 @@ def caller(tmp_path):
         yield its
 
 
+@pytest.mark.medium
 def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
     record.apply_async(["a"], queue="first-named-here")
     doctor = caller.command("doctor")

@@ -107,6 +107,7 @@ def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project
     assert shop.dead() == {}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("grace", ["0", "0.5"])
 def test_a_task_that_outlasts_a_given_grace_is_not_run_again(simulated, monkeypatch, grace) -> None:
     from tests.apps.celery_tasks import work
@@ -123,6 +124,7 @@ def test_a_task_that_outlasts_a_given_grace_is_not_run_again(simulated, monkeypa
     assert (simulated.ns("begin"), simulated.ns()) == (["long"], [])
 
 
+@pytest.mark.medium
 def test_an_event_is_not_blamed_for_a_task_that_crashes_beside_it(simulated, monkeypatch) -> None:
     from tests.apps.celery_tasks import work
 
@@ -213,6 +215,7 @@ def test_a_task_whose_result_cannot_be_stored_gets_no_errback_after_its_callback
     assert tasks.story("a") == ["begin", "ResultNotStored", "callback"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("outage", [0, 30])
 @pytest.mark.parametrize("act", ["sleep", "in C"])
 def test_a_terminated_task_is_revoked_once_and_fails_its_chord(simulated, act, outage) -> None:
@@ -231,6 +234,7 @@ def test_a_terminated_task_is_revoked_once_and_fails_its_chord(simulated, act, o
     assert simulated.dead(QUEUE) == []
 
 
+@pytest.mark.medium
 def test_a_task_that_no_consumer_has_known_for_a_day_fails(simulated, monkeypatch) -> None:
     monkeypatch.setattr("postroom.base.policy.verdict.NEWER_CODE_TIMEOUT", 5.0)
     tasks = Tasks(simulated)
@@ -261,6 +265,7 @@ def test_a_task_survives_when_its_neighbour_on_another_thread_is_stopped(simulat
     assert tasks.story("slow") == ["begin", *ending]
 
 
+@pytest.mark.medium
 def test_a_task_that_holds_the_gil_is_killed_although_its_neighbour_has_not_ended(simulated) -> None:
     tasks = Tasks(simulated)
     tasks.linked("neighbour", do="wait", seconds=5).delay()
@@ -273,6 +278,7 @@ def test_a_task_that_holds_the_gil_is_killed_although_its_neighbour_has_not_ende
     assert tasks.story("neighbour") == ["begin", "WorkerLostError", "errback"]
 
 
+@pytest.mark.medium
 def test_a_task_is_not_mistaken_for_a_method_of_the_same_name(simulated) -> None:
     tasks = Tasks(simulated)
 

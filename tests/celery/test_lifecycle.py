@@ -326,6 +326,7 @@ def test_an_argument_cannot_forge_a_record_of_celery(local: Project) -> None:
     assert "\nforged" not in shop.log()
 
 
+@pytest.mark.medium
 def test_tasks_go_on_when_the_events_of_a_schedule_use_up_max_tasks_per_child(simulated, monkeypatch) -> None:
     from tests.apps.celery_tasks import app
 

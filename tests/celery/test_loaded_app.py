@@ -20,6 +20,7 @@ print("tasks" in sys.modules)
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("setup", "imported"),
     [("app.set_default()", False), ("@app.task\ndef own(): pass", False), ("", True)],

@@ -42,6 +42,7 @@ def test_the_result_of_a_check_passes_through_a_pipe(tmp_path: Path) -> None:
     assert not (tmp_path / "-").exists()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("line", ["--help", "--version", "help stuck", "peek --help", "publish receipts {}"])
 def test_a_closed_pipe_ends_a_command_quietly(tmp_path: Path, line: str) -> None:
     reading, writing = os.pipe()

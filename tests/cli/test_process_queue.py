@@ -34,6 +34,7 @@ def test_a_buried_event_is_a_line_on_stderr(local: Project) -> None:
     assert "\\x1b[31m13" in line
 
 
+@pytest.mark.medium
 def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
     process = local.start("process_queue", "--all")
     try:

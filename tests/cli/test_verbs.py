@@ -32,6 +32,7 @@ def test_publish_peek_and_queues_tell_the_same(project: Project) -> None:
     assert re.search(rf"{project.invites} +1 ", project.ok("queues", project.invites))
 
 
+@pytest.mark.medium
 def test_publish_streams_lines_and_stops_at_a_bad_one(project: Project) -> None:
     lines = "".join(f'{{"email": "x", "team": {n}}}\n' for n in range(2500))
     assert project.ok("publish", project.invites, stdin=lines + "\n") == f"2,500 jobs enqueued in {project.invites}\n"

@@ -306,6 +306,7 @@ def test_a_jobs_module_that_cannot_be_imported_is_reported(tmp_path: Path) -> No
     assert "store.jobs: (postroom.E002) It cannot be imported: NameError" in told
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("guess", "ours"),
     [

@@ -69,6 +69,7 @@ def test_each_state_has_one_word(pages):
     assert "order-caught succeeded" in pages["/search/"]
 
 
+@pytest.mark.medium
 def test_times_show_their_zone(pages):
     times = {each for text in pages.values() for each in re.findall(r"\d\d:\d\d:\d\d.{0,9}", text)}
     assert times

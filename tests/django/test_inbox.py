@@ -196,6 +196,7 @@ def test_an_event_that_waits_is_cancelled(shop: Shop) -> None:
     assert cancel("B") == "False"
 
 
+@pytest.mark.medium
 @on("sqlite", "postgres", "mariadb")
 def test_a_delayed_event_is_cancelled_in_the_transaction_that_publishes_it(shop: Shop) -> None:
     script = """

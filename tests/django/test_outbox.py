@@ -127,6 +127,7 @@ def test_where_all_statements_are_prepared(shop: Shop, database: Database) -> No
     assert shop.invited() == ["a@x"]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_what_is_published_after_a_commit_comes_after_it(shop: Shop) -> None:
     shop.runs(
@@ -364,6 +365,7 @@ def test_a_relay_that_is_killed_while_others_go_on(shop: Shop) -> None:
             relay.wait()
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_cancelling_is_part_of_the_transaction(shop: Shop) -> None:
     said = shop.runs(

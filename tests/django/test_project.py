@@ -136,6 +136,7 @@ def test_process_queue(migrated: Site) -> None:
         eventually(lambda: "see: manage.py postroom dead show invites" in (migrated.data / "log").read_text())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("command", ["process_queue", "postroom process_queue"])
 def test_process_queue_imports_the_models_once(site: Site, command: str) -> None:
     (site.data / "counted").mkdir()
@@ -384,6 +385,7 @@ def test_a_file_beside_an_installed_program_is_not_abandoned(site: Site) -> None
     assert (installed / "postroom.db").stat().st_size > 0
 
 
+@pytest.mark.medium
 def test_process_queue_in_process(migrated: Site) -> None:
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')
     manage = str(PROJECT / "manage.py")

@@ -253,6 +253,7 @@ def call_of(postroom, monkeypatch, capsys):
 SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, long_runs.size(20, 50))]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", [*range(8), *SLOW_SEEDS])
 def test_values_arrive_equal_and_of_the_same_type_on_every_way(call_of, seed):
     chance = random.Random(seed)

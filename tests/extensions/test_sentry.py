@@ -7,6 +7,7 @@ from tests.core.consumer.stage import Stage
 QUEUES = ("plain", "threads", "tasks", "batch")
 
 
+@pytest.mark.medium
 def test_the_last_attempt_is_reported_once(stage: Stage) -> None:
     """For every shape of worker. Not the attempts before it, and nothing that succeeds or is dropped."""
     bad, buried, unreadable = {}, {}, {}

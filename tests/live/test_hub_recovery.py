@@ -59,6 +59,7 @@ def position(server):
     return httpx.get(f"{server.url}health", timeout=PATIENCE, trust_env=False).json()["position"]
 
 
+@pytest.mark.medium
 @on_sqlite
 def test_a_server_that_has_read_no_revocation_follows_a_replaced_file(broker_url, start, tmp_path):
     with closing(connect(broker_url)) as broker:

@@ -303,6 +303,7 @@ def test_a_sign_out_ends_the_tokens_of_an_impersonated_user(site: Site) -> None:
         assert staff.get(site.live.url, headers=headers).status_code == 410
 
 
+@pytest.mark.medium
 def test_a_poll_that_is_revoked_while_it_is_slowed_down_gets_nothing(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

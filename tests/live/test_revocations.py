@@ -48,6 +48,7 @@ def test_a_token_from_before_the_commit_is_revoked(
         assert (status(each, between), status(each, after)) == (410, 200)
 
 
+@pytest.mark.medium
 def test_a_revocation_outside_a_transaction_keeps_its_time(broker_url: str, start: Callable[[], Server]) -> None:
     before = token()
     revoke(7)

@@ -52,6 +52,7 @@ async def position(server: Server) -> str:
         return str((await answer.json())["position"])
 
 
+@pytest.mark.medium
 @each_transport_and_rabbitmq
 def test_events_arrive_in_order_also_those_sent_while_away_and_by_another_server(
     start: Start, transport: Transport

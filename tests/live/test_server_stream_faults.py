@@ -79,6 +79,7 @@ async def spoilt(server: Server, spoil: Callable[[], None]) -> None:
     await asyncio.gather(*listening, return_exceptions=True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
 def test_the_file_of_sqlite_is_deleted(start: Callable[..., Server], tmp_path: Path) -> None:
     server = start()  # if it reopened the file between two deletions, the file would be replaced twice

@@ -87,6 +87,7 @@ def test_who_may_not_is_refused(site: Site) -> None:
         eventually(lambda: customer.post("/live/").status_code == 410)
 
 
+@pytest.mark.medium
 def test_who_polls_is_online(site: Site) -> None:
     def reported() -> bool:
         client.get("/live/?now")

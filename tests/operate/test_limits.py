@@ -28,6 +28,7 @@ def problems(queue=QUEUE):
     return {problem.state: problem for problem in found if problem.queue == queue}
 
 
+@pytest.mark.medium
 def test_a_paused_key_is_no_backlog_but_can_be_forgotten(simulated):
     app = importlib.import_module(APP)
     change("4711", paused=True)
@@ -58,6 +59,7 @@ def test_a_retry_reports_the_hold_of_its_key_until_that_is_resumed(simulated):
     assert app.per_tenant.status(job_id).blocked_by is None
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("queue", "key", "setting"), [("shared_quota", None, None), (QUEUE, None, "total_rate"), (QUEUE, "7", "rate")]
 )
@@ -80,6 +82,7 @@ def test_a_change_wins_over_one_from_a_fast_clock(simulated):
     assert limits.read_limits(broker().controls, QUEUE, 5).keys[0].limit == 9
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", [QUEUE, "limited"])
 def test_the_limits_of_former_keys_are_reported_and_can_be_removed(simulated, queue):
     importlib.import_module(APP)

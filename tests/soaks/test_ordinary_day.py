@@ -18,6 +18,7 @@ def play(seed, *flags):
     assert json.loads(ended.stdout)["figures"]["events"] > 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", [4, 5])
 def test_a_short_day_keeps_the_promises(seed):
     play(seed, "--short")

@@ -67,11 +67,12 @@ def play(seeds, hash_seed="0"):
     return json.loads(output)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "seeds",
     [
         range(1, 2),
-        pytest.param(range(2, 3), marks=pytest.mark.medium),
+        range(2, 3),
         *(pytest.param(range(first, first + 4), marks=pytest.mark.slow) for first in range(3, ROUNDS, 4)),
     ],
     ids=lambda seeds: str(seeds.start),

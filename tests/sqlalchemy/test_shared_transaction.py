@@ -307,6 +307,7 @@ def test_many_tasks_share_a_small_pool_and_a_cancelled_one_returns_its_connectio
     assert app.entries() == [*range(8), *range(100, 108)]
 
 
+@pytest.mark.medium
 @everywhere
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_cancellation_is_part_of_the_callers_transaction(app: Ledger, postroom: Room, commits: bool) -> None:

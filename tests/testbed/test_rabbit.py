@@ -6,6 +6,7 @@ from tests.brokers.conformance.site import messages
 pytestmark = pytest.mark.rabbitmq
 
 
+@pytest.mark.medium
 def test_a_reset_of_rabbitmq_leaves_nothing_of_earlier_tests(rabbit_node):
     for url in (rabbit_node.url, rabbit_node.add_vhost("forgotten")):
         broker = connect(url)

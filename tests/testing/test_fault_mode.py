@@ -347,6 +347,7 @@ def test_the_seed_of_a_test_that_fails_is_told(tmp_path: Path) -> None:
     assert "AssertionError: Dealt(seed=123, twice=1" in ended.stdout
 
 
+@pytest.mark.medium
 def test_the_seed_is_told_by_unittest_too(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     words = ["-m", "unittest", "test_it.Tests.test_inside"]

@@ -194,6 +194,7 @@ def test_a_job_follows_its_async_session(engine: Engine, note: Any, ran: list[st
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_blocking_commit_in_an_async_view_runs_the_job(engine: Engine, note: Any, ran: list[str]) -> None:
     app = FastAPI()
 

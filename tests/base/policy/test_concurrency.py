@@ -40,6 +40,7 @@ def test_the_limit_never_passes_the_ceiling(ceiling, limits):
     assert (hanging.limit, hanging.bottleneck) == (ceiling, Bottleneck.CEILING)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("capacity", range(8, 64))
 def test_a_service_that_refuses_calls_is_rarely_overfilled(capacity):
     backlog = Backlog(64)

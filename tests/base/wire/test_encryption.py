@@ -148,6 +148,7 @@ def test_a_plain_value_for_a_secret_is_encrypted_too(annotation, given_value, ar
     assert codec.decode(body) == {"value": arriving}
 
 
+@pytest.mark.medium
 @settings(derandomize=True, max_examples=60, deadline=None)
 @given(st.text(st.characters(codec="utf-8")), st.text(st.characters(codec="utf-8")))
 def test_any_text_arrives_beside_any_other(name, password):

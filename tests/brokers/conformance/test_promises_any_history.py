@@ -256,6 +256,7 @@ def run(site: Site, examples: dict[str, int], **options: Any) -> None:
     )
 
 
+@pytest.mark.medium
 def test_any_short_history_loses_nothing(site: Site) -> None:
     # Shrinking a failure takes minutes, in which the test would time out.
     phases = [Phase.explicit, Phase.generate]

@@ -18,6 +18,7 @@ from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 
 
+@pytest.mark.medium
 def test_a_pause_stops_every_consumer_and_a_resume_starts_them(site: Site, broker: Broker, queue: str) -> None:
     broker.declare(queue)  # a subscription declares it only in the background
     consumers = [site.consumer(), site.mortal()]
@@ -279,6 +280,7 @@ def test_a_sweep_survives_a_judge_that_raises(site: Site, broker: Broker, queue:
     assert broker.figures(queue).ready == 3
 
 
+@pytest.mark.medium
 def test_two_thousand_dead_letters_are_swept(site: Site, broker: Broker, queue: str) -> None:
     count = 2000
     sent = messages(count)

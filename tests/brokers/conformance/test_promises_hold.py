@@ -23,6 +23,7 @@ def left(site: Site, broker: Broker, queue: str, *consumers: Consumer) -> int:
     return broker.figures(queue).ready
 
 
+@pytest.mark.medium
 def test_an_acknowledged_event_is_gone(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     broker.publish(queue, messages(10), 0, 30)
@@ -111,6 +112,7 @@ def test_a_rescheduled_event_is_replaced_by_one_copy(site: Site, broker: Broker,
     assert left(site, broker, queue, consumer) == 2
 
 
+@pytest.mark.medium
 def test_a_delayed_copy_comes_on_time_again_and_again(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, [message(0)], 0, 30)
     consumer = site.consumer()

@@ -124,6 +124,7 @@ def test_a_cancelled_event_uses_up_no_rate_and_replaces_none(site, broker, queue
     assert (delivery.message.id, delivery.is_duplicate) == (wanted[0].id, False)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("keep", ["latest", "first"])
 def test_one_event_of_each_unique_key_runs(site, broker, queue, keep):
     broker.publish(queue, sent := duplicates(list(map(str, range(300))) * 3), 0, 30)
@@ -132,6 +133,7 @@ def test_one_event_of_each_unique_key_runs(site, broker, queue, keep):
     assert {delivery.message.id for delivery in deliveries if not delivery.is_duplicate} == set(ids(kept))
 
 
+@pytest.mark.medium
 def test_the_first_event_is_kept_while_it_runs_and_awaits_a_retry(site, broker, queue):
     broker.publish(queue, first := duplicates("a"), 0, 30)
     consumer = subscribed(site, queue, 5, unique(keep="first"))

@@ -161,6 +161,7 @@ def test_a_mebibyte_is_carried(site: Site, broker: Broker, queue: str) -> None:
     assert consumer.take(queue, 2)[0].message.body == body
 
 
+@pytest.mark.medium
 def test_a_delayed_event_comes_on_time_and_delays_no_other(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     consumer.subscribe(queue, 10)
@@ -245,6 +246,7 @@ def test_a_closed_broker_connects_again(site: Site, broker: Broker, queue: str) 
     broker.close()
 
 
+@pytest.mark.medium
 def test_an_unreachable_broker_is_an_error_in_time(site: Site, queue: str) -> None:
     if site.unreachable is None:
         pytest.skip("memory is always there")
@@ -262,6 +264,7 @@ def test_an_unreachable_broker_is_an_error_in_time(site: Site, queue: str) -> No
     broker.close()
 
 
+@pytest.mark.medium
 def test_delayed_events_are_counted(site: Site, broker: Broker, queue: str) -> None:
     before = broker.delayed()
     broker.publish(queue, messages(3), 1.2, 30)

@@ -47,6 +47,7 @@ class Estate:
         assert dead == [(self.buried.id, {"reason": "test"})]
 
 
+@pytest.mark.medium
 def test_everything_outlives_the_processes(site: Site, queue: str) -> None:
     broker = site.broker()
     estate = Estate(site, broker, queue)

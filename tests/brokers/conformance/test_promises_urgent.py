@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from postroom.base.wire.headers import LIMIT_KEY, URGENT, rescheduled
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -100,6 +102,7 @@ def test_others_that_come_while_a_consumer_is_full_come_later(site: Site, broker
     assert ids(consumer.next(queue, 1)) == ids(later)
 
 
+@pytest.mark.medium
 def test_they_stay_urgent(site: Site, broker: Broker, queue: str) -> None:
     """When they are due, retried, and when they were dead."""
     consumer = site.consumer()

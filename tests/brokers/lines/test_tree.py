@@ -143,6 +143,7 @@ class World:
             pass
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "seeds", [0, *(pytest.param(seeds, marks=pytest.mark.slow) for seeds in range(1, long_runs.size(2, 4)))]
 )

@@ -84,6 +84,7 @@ def test_commands_beside_a_transaction_that_stays_open(site: PostgreSQL, broker:
         assert report.execute("SELECT count(*) FROM postroom.events").fetchone() == (100,)
 
 
+@pytest.mark.medium
 def test_an_event_whose_transaction_ends_late_is_seen(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """Its number is lower than those that were handed out meanwhile."""
     broker.publish(queue, messages(1), 0, 30)
@@ -108,6 +109,7 @@ def test_characters_that_postgresql_has_not(broker: Broker, queue: str) -> None:
     assert broker.peek(queue, 1)[0].headers["name"] == "a\0b"
 
 
+@pytest.mark.medium
 def test_a_requeued_letter_with_a_key_goes_to_the_events_of_its_key(broker: Broker, queue: str) -> None:
     broker.add_dead(queue, [message(1, **{h.KEY: "ada"}), message(2)])
     broker.publish(queue, sent := [message(3, **{h.KEY: "ada"})], 0, 30)

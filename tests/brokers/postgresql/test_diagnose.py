@@ -69,6 +69,7 @@ def test_an_idle_transaction_that_has_written(
     assert "last query: ? INSERT INTO postroom.events (lane, published, body) VALUES (?, ?, ?))" in text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["it's", 'a""\'b', "a--b", "$$", "column 1"])
 def test_a_quoted_identifier_unmasks_no_value(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch, name: str
@@ -134,6 +135,7 @@ def test_a_role_that_is_named_like_the_schema(site: PostgreSQL, queue: str) -> N
     assert site.server.value("SELECT count(*) FROM orders, invoices", site.database) == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("path", "warns"), [("postroom, public", True), ("public, postroom", False), ("''", False)])
 def test_a_search_path_that_begins_with_the_schema(site: PostgreSQL, path: str, warns: bool) -> None:
     site.server.execute(f'ALTER ROLE "{site.database}" SET search_path = {path}')

@@ -50,6 +50,7 @@ def assert_delivered(broker, queue, consumers):
     eventually(lambda: [each for consumer in consumers for each in ids(consumer.rest())].count(event.id) == 1)
 
 
+@pytest.mark.medium
 def test_events_and_pauses_arrive_while_nobody_listens(site, broker, queue, crowd, switches, monkeypatch):
     monkeypatch.setattr(flood, "POLLING_PERIOD", 3600.0)
     send_flood(site)

@@ -39,6 +39,7 @@ def test_a_worker_builds_the_index_that_a_long_transaction_has_kept_from_the_upg
     eventually(lambda: not remedies(broker), "the index is built")
 
 
+@pytest.mark.medium
 def test_doctor_says_how_to_build_the_index_of_a_large_table(site, queue, monkeypatch):
     site.broker().publish(queue, messages(1), 0, 30)
     downgrade(site)

@@ -31,6 +31,7 @@ def insert(lane, count=1):
     return f"INSERT INTO postroom.events (lane, id, body) SELECT '{lane}', 'it', '1' FROM generate_series(1, {count})"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("situation", ["usual", "beside a burst", "without the index"])
 def test_an_unannounced_event_is_delivered(site, broker, queue, threads, situation, monkeypatch):
     broker.declare(queue)
@@ -49,6 +50,7 @@ def test_an_unannounced_event_is_delivered(site, broker, queue, threads, situati
         consumer.ack(deliveries)
 
 
+@pytest.mark.medium
 def test_a_due_event_does_not_wait_for_a_leader_that_hangs(site, broker, queue, threads):
     broker.declare(new_queue())
     oldest = "INSERT INTO postroom.sessions VALUES (1, 1e12, true, 'hangs')"

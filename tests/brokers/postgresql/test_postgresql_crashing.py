@@ -13,6 +13,7 @@ from tests.brokers.conformance.site import PostgreSQL
 pytestmark = pytest.mark.postgres
 
 
+@pytest.mark.medium
 def test_consumers_answer_as_before(site: PostgreSQL, broker: Broker, queue: str, postgres_server: Postgres) -> None:
     """The server empties the table with the questions, and begins to number them anew."""
     consumer = site.consumer()

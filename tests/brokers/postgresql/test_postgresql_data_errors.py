@@ -62,6 +62,7 @@ def test_an_event_whose_retry_is_refused_stays_in_hand(latin1: Site, queue: str)
     assert ids(consumer.next(queue, 4)) == ids(more)
 
 
+@pytest.mark.medium
 def test_a_result_that_is_refused_fails_alone(latin1: Site, queue: str) -> None:
     results = Results(latin1.broker().results, queue)
     steps = ["€" if number == 10 else f"step {number}" for number in range(20)]

@@ -159,6 +159,7 @@ def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: 
     site.server.drop(moved)
 
 
+@pytest.mark.medium
 def test_the_documented_copy_to_staging_has_none_of_productions_events(postgres_server: Postgres, queue: str) -> None:
     postgres_server.create(original := new_queue())
     production, staging = Site(), Site()

@@ -48,6 +48,7 @@ def test_nothing_is_locked_before_the_transaction_is_complete(site: PostgreSQL, 
         assert other.execute("SELECT pg_try_advisory_xact_lock(7)").fetchall() == [(True,)]
 
 
+@pytest.mark.medium
 def test_a_transaction_fails_as_a_whole(connection: Connection) -> None:
     def both() -> None:
         with connection.round_trip() as trip:
@@ -66,6 +67,7 @@ def test_a_transaction_fails_as_a_whole(connection: Connection) -> None:
     assert connection.execute(BURIED) == ([("next",)] if connection.direct else [])
 
 
+@pytest.mark.medium
 def test_what_is_interrupted_is_not_committed(site: PostgreSQL, connection: Connection) -> None:
     def interrupted() -> None:
         with connection.round_trip() as trip:

@@ -127,6 +127,7 @@ def test_a_table_that_was_locked_for_long_costs_nobody_its_events(
         assert consumer.reschedule(deliveries[0], {}, 3600.0)
 
 
+@pytest.mark.medium
 def test_a_cancelled_event_leaves_no_claim_behind(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """It would keep others from the lane of a key."""
     broker.publish(queue, sent := messages(1), 0, 30)

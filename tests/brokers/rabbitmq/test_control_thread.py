@@ -2,12 +2,15 @@
 
 from contextlib import closing
 
+import pytest
+
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import broker as rabbitmq
 from postroom.extensions.locate import locate
 
 
+@pytest.mark.medium
 def test_polling_a_status_opens_no_connection(rabbit_vhost, monkeypatch):
     opened, real_connect = [], rabbitmq.connect
 

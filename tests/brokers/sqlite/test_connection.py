@@ -196,6 +196,7 @@ def test_a_process_that_copies_the_file_goes_on_publishing(broker: SQLiteBroker,
     assert seen_elsewhere(path) == ids(sent)
 
 
+@pytest.mark.medium
 def test_nobody_else_writes_while_a_process_that_copies_its_files_does(broker: SQLiteBroker, path: Path) -> None:
     other = RemoteConsumer(broker.url)
     other.publish("q", messages(1))
@@ -326,6 +327,7 @@ def test_a_deleted_log_is_noticed_before_the_next_event(broker: SQLiteBroker, pa
     assert broker.figures("q").ready == len(seen_elsewhere(path))
 
 
+@pytest.mark.medium
 def test_threads_that_find_the_files_deleted_do_not_wait_for_one_another(broker: SQLiteBroker, path: Path) -> None:
     """Each closes its own connection and needs the others closed. One round in ten, both waited in vain."""
     with ThreadPoolExecutor(2) as threads:

@@ -45,6 +45,7 @@ def test_a_consumer_of_many_queues_reports_all(database) -> None:
         assert received == reports
 
 
+@pytest.mark.medium
 def test_an_answer_that_exceeds_the_buffer_arrives_whole(database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(questions, "SEND_TIMEOUT", PATIENCE)
     reports = [ConsumerReport("c", f"q{number}", 1.0, 1, None, 0.0, 0, 0, None, None) for number in range(5000)]

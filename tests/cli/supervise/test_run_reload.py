@@ -130,6 +130,7 @@ def test_a_saved_worker_takes_over_and_the_connection_stays(shop: Callable[..., 
     assert its.running.end() == 0
 
 
+@pytest.mark.medium
 def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(shop: Callable[..., Shop]) -> None:
     its = shop(version="one", waits=True)
     events = [its.publish() for _ in range(3)]

@@ -237,6 +237,7 @@ def test_programs_that_cannot_be_meant_are_refused(local: Project) -> None:
         assert "programs from configure()" in result.err
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
     local: Project, run: Callable[..., Running], send: Callable[[int, int], None]

@@ -3,6 +3,8 @@
 import sys
 import time
 
+import pytest
+
 from postroom.brokers.merged_reports import ACCEPTS_MERGED
 from tests.executed_lines import ExecutedLines
 
@@ -26,6 +28,7 @@ def cost(stage, jobs, act, part="core/consumer"):
     return lines.count
 
 
+@pytest.mark.medium
 def test_idling_and_running_jobs_cost_the_same_with_ten_times_the_queues(simulated):
     def work_and_idle():
         for _ in range(5):
@@ -42,6 +45,7 @@ def test_the_watchdog_costs_the_same_with_ten_times_the_queues(simulated):
     assert 0 < many <= 1.5 * few
 
 
+@pytest.mark.medium
 def test_one_report_stands_for_the_queues_that_have_done_nothing(simulated):
     start(simulated, 100)
     simulated.publish("job7", {})

@@ -44,6 +44,7 @@ def test_it_is_called_for_every_reason(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_the_dead_letter_is_stored_afterwards(simulated: SimulatedStage) -> None:
     """If the consumer is killed before, another one gives the event up again."""
     (event,) = simulated.publish("plain", {"do": "fail", "hook": "gate"})
@@ -69,6 +70,7 @@ def test_in_process(simulated: SimulatedStage) -> None:
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_it_is_called_again_if_its_process_ends(simulated: SimulatedStage) -> None:
     (event,) = simulated.publish("plain", {"do": "fail", "hook": "crash once"})
     consumer = simulated.consumer("--queue", "plain", app=APP)
@@ -78,6 +80,7 @@ def test_it_is_called_again_if_its_process_ends(simulated: SimulatedStage) -> No
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_one_that_hangs_holds_up_nothing(simulated: SimulatedStage) -> None:
     """Its process is killed after a while. Other events run meanwhile, and the next dead letter is not affected."""
     (hangs,) = simulated.publish("plain", {"do": "fail", "hook": "hang"})
@@ -109,6 +112,7 @@ def test_an_event_that_is_given_up_while_its_consumer_stops(simulated: Simulated
     )
 
 
+@pytest.mark.medium
 def test_a_buried_step_reaches_its_flow_although_on_buried_is_slow(simulated: SimulatedStage) -> None:
     simulated.publish("campaigns", ["mails", 12])
     consumer = simulated.consumer("--all", app=STEPS)
@@ -119,6 +123,7 @@ def test_a_buried_step_reaches_its_flow_although_on_buried_is_slow(simulated: Si
     assert simulated.ns() == [12]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("trouble", "queue", "flags"),
     [
@@ -153,6 +158,7 @@ def test_a_burial_that_cannot_be_recorded_is_postponed(
     assert not any(h.BURYING in letter.headers for letter in simulated.dead(queue))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("grace", [1, 15])
 def test_a_stop_postpones_the_burials_that_are_not_recorded_yet(simulated: SimulatedStage, grace: int) -> None:
     (simulated.folder / "hangs").touch()
@@ -169,6 +175,7 @@ def test_a_stop_postpones_the_burials_that_are_not_recorded_yet(simulated: Simul
     assert sorted(simulated.ns("mail")) == [0, 1, 2, 3]
 
 
+@pytest.mark.medium
 def test_a_stop_stores_the_dead_letters_that_wait_for_on_buried(simulated: SimulatedStage) -> None:
     for customer in range(4):
         simulated.publish("mails", customer)
@@ -189,6 +196,7 @@ def test_a_burial_that_cannot_be_recorded_is_reported_as_a_failure(simulated: Si
     ]
 
 
+@pytest.mark.medium
 def test_an_event_with_a_malformed_step_header_is_buried(simulated: SimulatedStage) -> None:
     simulated.publish("mails", 1, headers={h.STEP: "nonsense"})
     simulated.consumer("--all", app=STEPS)

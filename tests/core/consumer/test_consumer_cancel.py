@@ -44,6 +44,7 @@ def test_a_worker_that_hangs_in_c_is_killed_after_the_grace(stage: Stage) -> Non
     assert stage.dead("plain") == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("do", ["sleep", "in C"])
 def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStage, do: str) -> None:
     (event,) = simulated.publish("plain", {"do": do, "n": 1})
@@ -70,6 +71,7 @@ def test_a_consumer_that_does_not_answer_has_not_refused(stage: Stage) -> None:
         stage.open_gate()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("command", [cancel_waiting_event, stop_running_event])
 def test_an_operator_learns_that_a_consumer_does_not_answer(simulated: SimulatedStage, command) -> None:
     (event,) = simulated.publish("plain", {"do": "gate", "n": 1})

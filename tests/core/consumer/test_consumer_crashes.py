@@ -12,6 +12,7 @@ from tests.core.consumer.simulated import SimulatedStage, under_both_commands
 from tests.core.consumer.stage import Stage, children, kill
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("do", "how"),
     [
@@ -34,6 +35,7 @@ def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -
     assert sorted(stage.ns()) == list(range(100))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
 @under_both_commands
 def test_a_segfault_beside_others(simulated: SimulatedStage, queue: str) -> None:
@@ -52,6 +54,7 @@ def test_a_segfault_beside_others(simulated: SimulatedStage, queue: str) -> None
     assert len(simulated.ns()) <= 63
 
 
+@pytest.mark.medium
 def test_a_killed_executor_is_replaced_and_its_neighbours_lose_nothing(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "threads")
     stage.publish("threads", *({"do": "gate", "n": n} for n in range(4)), *({"n": n} for n in range(4, 30)))
@@ -99,6 +102,7 @@ def test_a_marked_event_waits_quietly_for_the_quarantine(stage: Stage) -> None:
     assert h.number(letter.headers, h.GENERATION) < 40, "it is looked at every 2 s, and not all the time"
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(simulated: SimulatedStage) -> None:
     """The killer takes the whole consumer with it: it is marked at its third coming, and counted when it does it
@@ -118,6 +122,7 @@ def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(simulated: Simu
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: SimulatedStage) -> None:
     (bad,) = simulated.publish("plain", {"do": "kill all"})
@@ -127,6 +132,7 @@ def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: Simulat
     assert f"plain {bad} is suspected of causing a crash, and now runs alone" in simulated.log(consumer)
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: SimulatedStage) -> None:
     simulated.publish("threads", *({"do": "gate", "n": n} for n in range(4)))

@@ -163,6 +163,7 @@ def test_a_worker_serves_what_it_names(simulated, flags, queues):
     assert re.findall("consuming (.*)", simulated.log()) == [queues]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

@@ -17,6 +17,7 @@ def run_to_acknowledgement(stage: Stage, number: int) -> None:
     stage.until(lambda: stage.ns() == list(range(number + 1)) and stage.empty("plain"))
 
 
+@pytest.mark.medium
 def test_no_descriptor_is_left_of_a_dead_executor(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "plain")
     run_to_acknowledgement(stage, 0)

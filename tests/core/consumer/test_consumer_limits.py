@@ -83,6 +83,7 @@ def test_an_event_that_replaced_others_survives_its_consumer(simulated: Simulate
     assert 39 in simulated.ns()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("do", ["gate", "in C"])
 def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, do: str) -> None:
     """Nothing else happens that would make the consumer look for events that may start."""
@@ -143,6 +144,7 @@ def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) 
     assert sorted(simulated.ns()) == list(range(10))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["for_all", "by_tenant", "ordered"])
 def test_busy_workers_do_not_save_up_a_rate(simulated, name):
     app, workers = importlib.import_module("tests.apps.rate_beside_backlog"), 2

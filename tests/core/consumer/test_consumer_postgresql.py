@@ -89,6 +89,7 @@ def test_an_executor_with_another_broker_keeps_its_results_there(stage: Stage, p
     postgres_server.drop(other)
 
 
+@pytest.mark.medium
 def test_a_clean_restart_repeats_nothing_and_keeps_the_order(stage: Stage, postgres_server: Postgres) -> None:
     """The consumer that runs the first event is the slower one to reconnect."""
     slower = stage.consumer("--queue", QUEUE, app=APP)

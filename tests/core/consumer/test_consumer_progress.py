@@ -15,6 +15,7 @@ def running(stage: Stage, queue: str) -> list[Running]:
     return [each for report in stage.broker.reports({queue: 1}, 5) for each in report.running]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "queue",
     [
@@ -54,6 +55,7 @@ def test_a_child_that_a_worker_forks_reports_nothing_and_lives(stage: Stage) -> 
     assert [effect["status"] for effect in stage.effects("forked")] == [0]
 
 
+@pytest.mark.medium
 def test_the_next_attempt_begins_without_progress(simulated: SimulatedStage) -> None:
     """Also if the event never leaves its consumer, because others of its key wait behind it."""
     message = Message(new_id(), b'{"do": "report at first"}', {h.KEY: "a"}, 0.0)

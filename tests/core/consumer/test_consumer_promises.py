@@ -106,6 +106,7 @@ def test_the_first_crash_of_a_suspect_with_its_consumer_is_counted(simulated: Si
     assert simulated.reasons("plain").keys() == {bad}
 
 
+@pytest.mark.medium
 def test_the_kill_of_an_overdue_event_waits_for_the_time_limit_of_its_neighbour(simulated: SimulatedStage) -> None:
     simulated.publish("timed_threads", {"do": "sleep", "n": "neighbour"}, headers={h.TIMEOUT: 100})
     simulated.publish("timed_threads", {"do": "swallow", "n": "late"})

@@ -47,6 +47,7 @@ def test_outcomes(stage: Stage) -> None:
     stage.until(lambda: stage.broker.figures("plain").ready == 0)
 
 
+@pytest.mark.medium
 def test_a_batch_with_a_killer(stage: Stage) -> None:
     ids = stage.publish("batch", *({"n": n, "do": "segfault" if n == 3 else "ok"} for n in range(20)))
     stage.consumer("--queue", "batch")
@@ -97,6 +98,7 @@ def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
+@pytest.mark.medium
 def test_the_broker_goes_away_with_events_in_hand(stage: Stage, rabbit_node: RabbitNode) -> None:
     """Those that go on through it run once; those whose executor dies meanwhile run again."""
     proxy = Proxy(rabbit_node.port)

@@ -19,6 +19,7 @@ def reload_beside_a_running_job(stage, queue):
     return consumer
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
 def test_a_running_job_finishes_in_the_old_process_while_new_jobs_use_another(simulated, queue):
     reload_beside_a_running_job(simulated, queue)
@@ -32,6 +33,7 @@ def test_a_running_job_finishes_in_the_old_process_while_new_jobs_use_another(si
     simulated.until(lambda: not simulated.alive(old["pid"]))
 
 
+@pytest.mark.medium
 def test_a_shutdown_waits_for_a_job_of_the_old_code(simulated):
     consumer = reload_beside_a_running_job(simulated, "threads")
     consumer.terminate()
@@ -42,6 +44,7 @@ def test_a_shutdown_waits_for_a_job_of_the_old_code(simulated):
     assert simulated.empty("threads")
 
 
+@pytest.mark.medium
 def test_a_reload_during_a_shutdown_starts_no_job(simulated):
     simulated.publish("threads", {"do": "gate", "n": "old"})
     consumer = simulated.consumer("--queue", "threads")

@@ -280,6 +280,7 @@ def test_what_is_wrong_is_said_before_anything_is_sent(stage: Stage, timeout: fl
         queue_json_request("asks", {}, headers={h.REPLY_TO: "me"})
 
 
+@pytest.mark.medium
 def test_a_cancelled_task_gives_up(stage: Stage) -> None:
     consumer(stage, "asks_async")
 

@@ -62,6 +62,7 @@ def test_a_tenant_gets_a_higher_limit_and_loses_it_without_an_interruption(simul
     assert (running(simulated, 7), running(simulated, 8)) == (2, 2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("changes", "limit"), [({"key": "7", "limit": 1}, 1), ({"total_limit": 2}, 2)])
 def test_short_jobs_stay_within_a_changed_limit(simulated, changes, limit):
     start(simulated, "limited")

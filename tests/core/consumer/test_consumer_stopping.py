@@ -15,6 +15,7 @@ GRACE = 8.0
 """Seconds that who is told nothing else gives."""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["plain", "threads", "tasks"])
 def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, queue: str) -> None:
     stage.publish(queue, *({"do": "gate", "n": n} for n in range(30)))
@@ -32,6 +33,7 @@ def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, q
     assert stage.broker.figures(queue).in_hand == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "ask",
     [
@@ -54,6 +56,7 @@ def test_at_once(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
     assert (figures.ready, figures.in_hand, figures.delayed, figures.dead) == (1, 0, 0, 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
 @under_both_commands
 def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: SimulatedStage, queue: str) -> None:
@@ -69,6 +72,7 @@ def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: Sim
     assert simulated.broker.figures(queue).ready == 100 - len(running)
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
     (its,) = simulated.publish("plain", {"do": "swallow", "n": 1})

@@ -1,9 +1,12 @@
 """Urgent events start before those that a consumer holds already."""
 
+import pytest
+
 from postroom.base.wire import headers as h
 from tests.core.consumer.stage import Stage
 
 
+@pytest.mark.medium
 def test_an_urgent_event_overtakes_what_a_consumer_holds(either: Stage) -> None:
     stage = either
     stage.consumer("--queue", "hoarded", app="tests.apps.hoarding")

@@ -138,6 +138,7 @@ def test_no_bound_is_exceeded_and_no_thread_is_idle_while_an_event_waits(size, w
         pool.close()
 
 
+@pytest.mark.medium
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(sizes, st.lists(st.sampled_from([0.004, 0.02, 0.1]), min_size=2, max_size=5))
 def test_queues_with_a_backlog_get_equal_time_however_long_their_events_are(size, durations):

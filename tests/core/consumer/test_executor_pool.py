@@ -164,6 +164,7 @@ def test_a_queue_is_left_to_others_while_a_spent_executor_has_no_successor(simul
     assert "connected can start again" in simulated.log()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seconds", [0, 7, 15])
 def test_a_recycled_worker_has_the_grace_period_to_stop(simulated: SimulatedStage, seconds: float) -> None:
     simulated.publish("connected", {}, {}, {"do": "wait", "seconds": seconds})

@@ -30,6 +30,7 @@ def test_a_line_for_each_event_and_each_failure(stage: Stage) -> None:
     assert "hushhush" not in stage.log()
 
 
+@pytest.mark.medium
 def test_not_a_line_for_each_event_unless_it_is_asked_for(stage: Stage) -> None:
     good = stage.publish("plain", {"n": 1})[0]
     stage.consumer("--queue", "plain")

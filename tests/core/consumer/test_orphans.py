@@ -40,6 +40,7 @@ def test_a_task_may_run_on_for_long_and_holds_up_no_other(simulated, task):
     assert (tasks.story("a"), simulated.dead(QUEUE)) == (SUCCESS, [])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("then", "error"), [("fail", "ValueError"), ("kill", "WorkerLostError")])
 def test_its_failure_becomes_one_dead_letter_and_its_text_stays_out_of_the_stream(simulated, then, error):
     tasks = Tasks(simulated)
@@ -157,6 +158,7 @@ def test_on_a_server_an_orphan_finishes_or_is_terminated_or_crashes(project):
     assert len(shop.records("started")) == 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("outages", [(0, 0), (0, 0, 0), (0, 20)])
 def test_a_task_that_was_about_to_start_runs_however_often_it_is_redelivered(simulated, outages):
     tasks = Tasks(simulated)

@@ -234,6 +234,7 @@ def test_a_constructor_that_kills_its_process_stops_only_its_queue(stage: Stage,
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")])
 def test_a_slow_constructor_is_logged_and_awaited(simulated: SimulatedStage, flags: tuple[str, ...]) -> None:
     start_with(simulated, "slow-mail", *flags)

@@ -70,6 +70,7 @@ def test_one_needs_the_main_thread_when_new_code_has_taken_over(stage: Stage) ->
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_the_text_of_an_exception_gives_no_further_attempt(stage: Stage) -> None:
     stage.publish("quotes", "signal only works in main thread of the main interpreter")
     stage.consumer("--queue", "quotes", "--queue", "signals", app=APP)

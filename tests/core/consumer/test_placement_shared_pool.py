@@ -69,6 +69,7 @@ def test_a_backlog_does_not_delay_another_queue(simulated):
     assert {effect["thread"] for effect in simulated.effects("begin")} == {"MainThread"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("queue", "headers"), [("videos", {}), ("second", {"postroom-timeout": 3600})])
 def test_long_events_leave_a_thread_to_the_other_queues(simulated, queue, headers):
     simulated.publish(queue, *gated("video", 9), headers=headers)
@@ -80,6 +81,7 @@ def test_long_events_leave_a_thread_to_the_other_queues(simulated, queue, header
     assert len(simulated.children(consumer.pid)) == 1
 
 
+@pytest.mark.medium
 def test_events_do_not_wait_behind_a_slow_one_while_a_process_is_idle(simulated):
     start(simulated, ["first"], "--processes", "2")
     simulated.publish("first", *({"n": n} for n in range(300)))
@@ -135,6 +137,7 @@ def test_a_worker_that_blocks_the_loop_does_not_bury_events_of_other_queues(simu
     assert simulated.dead("async_0") == []
 
 
+@pytest.mark.medium
 def test_a_blocked_loop_is_replaced_while_threads_are_busy(simulated):
     simulated.publish("first", {"do": "gate", "n": "thread"})
     simulated.publish("async_0", {"do": "block later", "n": "blocks"})

@@ -72,6 +72,7 @@ def test_a_queue_that_has_grown_goes_on_after_a_crash(simulated):
     wait_until(lambda: bystanders <= set(simulated.ns()), 20)
 
 
+@pytest.mark.medium
 def test_suspects_count_against_the_declared_concurrency(simulated):
     publish(simulated, "declared", range(48), seconds=3)
     start_worker(simulated)

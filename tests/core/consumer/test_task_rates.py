@@ -63,6 +63,7 @@ def test_a_backlog_starts_at_the_rate_and_about_in_order(interval, backlog, roun
     assert all(abs(place - number) * interval <= 3 for place, number in enumerate(model.starts))
 
 
+@pytest.mark.medium
 @ROUNDINGS
 @pytest.mark.parametrize("seed", range(20))
 def test_a_purged_backlog_does_not_delay_later_events(seed, rounded):

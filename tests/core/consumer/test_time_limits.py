@@ -99,6 +99,7 @@ def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage,
     assert "core/executor" not in stack()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("do", ["swallow", "in C"])
 def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
     (late,) = stage.publish("quick", {"do": do})
@@ -111,6 +112,7 @@ def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_the_hard_limit_of_a_batch_buries_exactly_one(simulated: SimulatedStage) -> None:
     ids = simulated.publish("timed_batch", {"n": 0}, {"do": "swallow"}, {"n": 2})
     consumer = simulated.consumer("--queue", "timed_batch", "--grace", "0.3")
@@ -122,6 +124,7 @@ def test_the_hard_limit_of_a_batch_buries_exactly_one(simulated: SimulatedStage)
     assert simulated.stop(consumer) == 0
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_neighbours_get_their_grace_and_are_not_counted(simulated: SimulatedStage) -> None:
     (late,) = simulated.publish("timed_threads", {"do": "swallow", "n": "late"})
@@ -189,6 +192,7 @@ def test_an_events_timeout_replaces_that_of_its_queue(simulated):
     assert "another is started" not in simulated.log()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("do", ["swallow", "in C"])
 @under_both_commands
 def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
@@ -205,6 +209,7 @@ def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
     assert {effect["attempt"] for effect in simulated.effects("begin")} == {1}
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
     simulated.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
@@ -213,6 +218,7 @@ def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
     assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(2.2, abs=0.2)
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
     simulated.publish("hurried", {"do": "swallow"}, {"n": "next"})
@@ -220,6 +226,7 @@ def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
     simulated.until(lambda: simulated.ns() == ["next"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("timeout", [2, 10])
 @under_both_commands
 def test_an_event_is_not_buried_because_another_holds_the_gil(simulated, timeout):
@@ -233,6 +240,7 @@ def test_an_event_is_not_buried_because_another_holds_the_gil(simulated, timeout
     assert simulated.ns() == ["neighbour"]
 
 
+@pytest.mark.medium
 @under_both_commands
 def test_events_that_hang_without_the_gil_are_blamed_at_once(simulated):
     simulated.publish("first", {"do": "swallow", "n": 1}, {"do": "swallow", "n": 2}, headers={h.TIMEOUT: 2})

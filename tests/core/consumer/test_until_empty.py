@@ -75,6 +75,7 @@ def test_it_waits_for_a_suspect_that_it_has_postponed(simulated):
     assert len(simulated.dead("fragile")) == 1
 
 
+@pytest.mark.medium
 @MODES
 def test_it_runs_the_parallel_steps_of_a_flow(simulated, mode):
     simulated.publish("sums", [1, 2, 3])
@@ -109,6 +110,7 @@ def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
     assert run(anywhere, ["plain"]) == 0, anywhere.log()
 
 
+@pytest.mark.medium
 def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulated):
     simulated.publish("plain", {"do": "wait", "seconds": 130, "n": 1})
     consumer = start(simulated, ["plain"])
@@ -141,6 +143,7 @@ def test_a_paused_queue_is_a_failure_only_if_it_has_events(anywhere, mode):
     assert "the queues may not be empty: plain is paused and has ready jobs" in stage.log()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("others", [[], ["plain"]])
 def test_a_worker_that_cannot_start_is_a_failure(simulated, others):
     simulated.publish("plain", {"n": "plain"})

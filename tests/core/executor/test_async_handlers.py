@@ -8,6 +8,7 @@ from tests.core.consumer.stage import Stage
 APP = "tests.apps.resourceful"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [(), ("--processes", "1", "--threads", "4"), ("--in-process",)])
 def test_a_batch_fails_alone_and_one_runs_at_a_time(simulated: SimulatedStage, flags: tuple[str, ...]) -> None:
     ids = simulated.publish("several", *({"n": n, "do": "fail" if n == 5 else "ok"} for n in range(23)), b"rubbish")

@@ -40,6 +40,7 @@ def test_a_batch_fails_alone(stage: Stage) -> None:
     )
 
 
+@pytest.mark.medium
 def test_a_segfault_in_a_batch_buries_exactly_one(simulated: SimulatedStage) -> None:
     ids = simulated.publish("batch", *({"n": n, "do": "segfault" if n == 31 else "ok"} for n in range(50)))
     simulated.consumer("--queue", "batch")
@@ -49,6 +50,7 @@ def test_a_segfault_in_a_batch_buries_exactly_one(simulated: SimulatedStage) -> 
     assert sorted(done) == sorted(set(range(50)) - {31})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["mails", "async_mails"])
 @pytest.mark.parametrize(
     ("do", "size", "bad"), [("fail", 100, 61), ("os._exit", 8, 5), ("sleep", 3, 2), ("in C", 3, 2)]

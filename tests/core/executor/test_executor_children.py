@@ -38,6 +38,7 @@ def test_children_inherit_nothing_of_ours(stage: Stage, flags: tuple[str, ...]) 
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_an_executor_survives_a_signal_to_all(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "plain")
     signals = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGURG]

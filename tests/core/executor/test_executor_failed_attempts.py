@@ -12,6 +12,7 @@ def drain(stage, *flags):
     assert worker.wait(60) == 0, stage.log()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", ["plain", "async", "flow"])
 def test_the_objects_of_a_failed_attempt_are_freed(stage, queue):
     stage.publish(queue, *[{}] * 5)
@@ -19,6 +20,7 @@ def test_the_objects_of_a_failed_attempt_are_freed(stage, queue):
     assert stage.ns("begin") == [0] * 5
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("queue", "cause"), [("plain", "the storage is down"), ("dies", "exited with status 3")])
 def test_a_failure_reaches_the_applications_log_and_shows_once_on_the_terminal(stage, queue, cause):
     (event,) = stage.publish(queue, {})

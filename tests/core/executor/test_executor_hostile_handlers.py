@@ -43,6 +43,7 @@ def test_a_worker_that_cancels_all_tasks_or_stops_the_loop(stage: Stage) -> None
     assert stage.stop(consumer) == 0
 
 
+@pytest.mark.medium
 def test_in_process(stage: Stage) -> None:
     stage.publish("plain", {"do": "delegating"}, {"do": "fork and go on", "child": "ok"}, {"n": 1})
     stage.publish("tasks", {"do": "cancel all"}, {"do": "stop the loop"}, {"do": "syntax"}, {"n": 2})

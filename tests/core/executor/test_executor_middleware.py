@@ -1,8 +1,11 @@
 """Middleware around consume, for every shape of worker."""
 
+import pytest
+
 from tests.core.consumer.simulated import SimulatedStage
 
 
+@pytest.mark.medium
 def test_around_consume(simulated: SimulatedStage) -> None:
     ids: dict[str, list[str]] = {}
     for queue in ("single", "asynchronous"):

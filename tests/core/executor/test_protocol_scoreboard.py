@@ -3,9 +3,12 @@
 import multiprocessing
 import time
 
+import pytest
+
 from postroom.core.executor.protocol import Scoreboard, new_scoreboard_file
 
 
+@pytest.mark.medium
 def test_an_event_is_never_seen_with_a_time_before_it() -> None:
     fd = new_scoreboard_file()
     scoreboard, began = Scoreboard(fd, 1), time.monotonic()

@@ -17,6 +17,7 @@ def start_beside_a_long_job(stage, *flags):
     stage.until(lambda: stage.ns("begin"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flags", [(), pytest.param(("--processes", "1", "--threads", "4"), marks=pytest.mark.slow)])
 def test_chdir_moves_no_other_job(stage, flags):
     start_beside_a_long_job(stage, *flags)

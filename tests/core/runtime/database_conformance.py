@@ -305,6 +305,7 @@ def test_a_kept_result_is_stored_with_the_record(
 # Flows and results
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("on_rabbitmq", [False, True])
 def test_each_effect_of_a_flow_happens_once(
     app: Application, books: Books, postroom: Room, monkeypatch: pytest.MonkeyPatch, on_rabbitmq: bool
@@ -360,6 +361,7 @@ def test_queues_that_a_collation_takes_for_one(app: Application) -> None:
     assert [record(app, inbox_of(queue), "A") for queue in ("shop", "Shop", "SHOP", "Shop")] == [[0], [0], [0], []]
 
 
+@pytest.mark.medium
 def test_ids_count_as_new_if_their_worker_commits_by_itself_and_then_fails(
     app: Application, caplog: pytest.LogCaptureFixture
 ) -> None:

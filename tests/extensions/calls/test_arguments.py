@@ -184,6 +184,7 @@ def outcome(use, postroom, annotation, value):
         return REFUSED
 
 
+@pytest.mark.medium
 @settings(max_examples=150, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(st.data())
 def test_a_value_arrives_as_it_was_sent_or_is_refused_in_all_three_uses(postroom, data):

@@ -38,6 +38,7 @@ def test_a_model_remembers_which_fields_were_set(postroom, options):
     assert arrived == [changes] * 4
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"max_attempts": 2}, {"queue": "books"}], ids=str)
 @pytest.mark.parametrize("annotation", [int | None, Patch | None], ids=["msgspec", "pydantic"])
 def test_an_option_does_not_change_what_a_step_gets(postroom, options, annotation):

@@ -54,6 +54,7 @@ def freeze_until_its_lease_expires(stage, consumer):
         connection.commit()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("stage", "in_transaction"),
     [

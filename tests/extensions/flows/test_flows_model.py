@@ -131,6 +131,7 @@ def test_an_order_survives_a_fault_at_any_point(fault, interval):
     play_all([(ORDER, History((Notify(), fault(after)))) for after in range(0, ticks, interval)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_regression(name):
     play(*REGRESSIONS[name])
@@ -147,6 +148,7 @@ def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is
     play_all([(program, History((deploy, Crash(after)))) for after in range(ticks)])
 
 
+@pytest.mark.medium
 def test_a_flow_compensates_after_a_deploy_has_added_a_step():
     program = Program((Added(), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
     played = play(program, History((Deploy(IDLE), Cancel(IDLE))))

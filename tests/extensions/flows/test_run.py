@@ -518,6 +518,7 @@ def resize(picture: int) -> str:
     raise AssertionError("it is mocked")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options", [{}, {"autospec": True}, {"new": lambda picture: "small"}], ids=["mock", "autospec", "fake"]
 )

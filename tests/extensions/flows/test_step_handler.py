@@ -70,6 +70,7 @@ def cases():
             yield pytest.param(option, shared, way, id=name, marks=pytest.mark.medium)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("option", "shared", "way"), list(cases()))
 def test_an_option_holds_however_the_job_is_called(simulated, option, shared, way):
     app, name = importlib.import_module(APP), option + shared
@@ -105,6 +106,7 @@ def ledger(postroom, tmp_path):
     engine.dispose()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["step", "once", "each", "all"])
 @pytest.mark.parametrize("options", [{"once": True}, {"once": True, "queue": "bank"}, {"max_attempts": 5}], ids=str)
 def test_once_holds_and_the_result_survives_duplicates(postroom, ledger, way, options):
@@ -251,6 +253,7 @@ def test_a_flow_that_has_begun_keeps_its_checkpoints_when_options_change(postroo
         vars(pay).clear()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("body", "attempts", "parallel", "runs", "error"),
     [
@@ -271,6 +274,7 @@ def test_the_last_failure_of_a_step_that_kills_its_executor_raises(simulated, bo
     assert not simulated.dead("shipping.steps")
 
 
+@pytest.mark.medium
 def test_a_job_that_kills_its_executor_leaves_no_dead_letter_if_its_flow_compensates(simulated):
     shipping = importlib.import_module(APP).shipping_by_job
     flow_id = shipping.enqueue()
@@ -281,6 +285,7 @@ def test_a_job_that_kills_its_executor_leaves_no_dead_letter_if_its_flow_compens
     assert not simulated.dead("crash_as_job")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["step", "each", "job", "flow"])
 def test_a_running_step_ends_before_the_compensation_begins(simulated, way):
     trip = importlib.import_module(APP).trip
@@ -298,6 +303,7 @@ def test_a_running_step_ends_before_the_compensation_begins(simulated, way):
     assert not simulated.effects("confirmed")
 
 
+@pytest.mark.medium
 def test_an_interrupted_step_that_goes_on_is_killed_before_the_compensation(simulated):
     trip = importlib.import_module(APP).trip
     flow_id = trip.enqueue("hang")
@@ -308,6 +314,7 @@ def test_an_interrupted_step_that_goes_on_is_killed_before_the_compensation(simu
     assert simulated.effects("undone")[0]["at"] > simulated.effects("begin")[0]["at"] + 5
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["step", "each", "job"])
 def test_a_cancellation_can_interrupt_any_step(simulated, way):
     trip = importlib.import_module(APP).trip
@@ -322,6 +329,7 @@ def test_a_cancellation_can_interrupt_any_step(simulated, way):
     assert not simulated.dead("book_as_job") + simulated.dead("trip.steps")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("pause", [0.1, 4, 20], ids=["interrupted", "late", "killed"])
 @pytest.mark.parametrize("way", ["step", "each"])
 def test_a_plain_step_of_an_async_flow_does_not_outlive_its_timeout(simulated, way, pause):

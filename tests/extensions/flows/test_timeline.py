@@ -58,6 +58,7 @@ def states(rows):
     return [f"{row.name} {row.state}" for row in rows]
 
 
+@pytest.mark.medium
 def test_caught_failures_are_failures(run):
     broker().publish("orders", [Message("late", b'"late"', {"postroom-deadline": 1.0}, 0.0)], 0, PATIENCE)
     run("inline", "retried", "parallel")

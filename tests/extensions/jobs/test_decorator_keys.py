@@ -187,6 +187,7 @@ def test_expires_does_not_turn_an_option_off(postroom, options):
     assert (drained.done, drained.dropped) == (1, 2)
 
 
+@pytest.mark.medium
 def test_each_priority_leaves_a_fifth_of_its_starts_to_the_lower_ones(postroom):
     ran = []
     export = job("export", priorities=True)(lambda priority: ran.append(priority))

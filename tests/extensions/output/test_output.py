@@ -112,6 +112,7 @@ def write_only_to_fail(name: str) -> None:
 ACTIONS = ["write", "step", "each", "sleep", "wait", "silent step", "silent each", "caught step", "caught each"]
 
 
+@pytest.mark.medium
 @settings(derandomize=True, max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.tuples(st.sampled_from(ACTIONS), st.integers(0, 2)), max_size=7))
 def test_a_flow_shows_each_chunk_once_to_a_reader_that_follows_it(postroom, program):

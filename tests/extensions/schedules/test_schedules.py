@@ -220,6 +220,7 @@ def test_the_masked_arguments_of_get_cannot_replace_a_secret(postroom, schedules
         schedules.set("sync", sync, schedules.get("sync").arguments, every="2h")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "others"), [("plain", 0), ("fair", 0), ("ordered", 0), ("ordered", 1)])
 def test_runs_neither_overlap_nor_pile_up(simulated, name, others):
     app = importlib.import_module(SCHEDULED)
@@ -234,6 +235,7 @@ def test_runs_neither_overlap_nor_pile_up(simulated, name, others):
     simulated.until(lambda: len(simulated.ns("begin")) >= 4, 40)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["plain", "fair", "ordered"])
 def test_runs_do_not_pile_up_behind_a_retry(simulated, name):
     app = importlib.import_module(SCHEDULED)

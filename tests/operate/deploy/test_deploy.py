@@ -54,6 +54,7 @@ def passed_on(project: Project, **more: str) -> None:
     project.environment.update(more)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("output", OUTPUTS)
 def test_only_a_dedicated_queue_changes_a_file_and_no_line_of_others(local: Project, output: str) -> None:
     before = local.ok("deploy", output).splitlines()

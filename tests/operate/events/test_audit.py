@@ -12,6 +12,7 @@ from postroom.operate.events import audit
 from tests.project import Project
 
 
+@pytest.mark.medium
 def test_changes_are_recorded_and_a_pause_is_known_until_its_end(project: Project) -> None:
     project.environment["SUDO_USER"] = "grace"
     project.ok("publish", project.invites, '{"email":"ada@example.com","team":7}')

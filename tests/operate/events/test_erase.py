@@ -108,6 +108,7 @@ def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Pat
     assert "name its field" in shop.command("erase", "1", "--yes").err
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("outage", "is_left"), [(0, False), (6, False), (60, True)])
 def test_it_waits_until_the_consumers_have_written_their_attempts(simulated, monkeypatch, outage, is_left):
     append, down_until = HistoryStore.append, [0.0]

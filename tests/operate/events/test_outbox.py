@@ -172,6 +172,7 @@ def test_the_doctor_looks_at_it(shop: Shop) -> None:
     assert "to fix it: postroom relay --create-tables" in shop.command("doctor").out
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("age", "has_relay"), [(31, False), (121, True)])
 def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, age: int, has_relay: bool) -> None:
     shop.commit(shop.invites, [age])
@@ -182,6 +183,7 @@ def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, ag
     assert sees(shop).status == 2
 
 
+@pytest.mark.medium
 def test_a_search_that_finds_nothing_points_to_it(shop: Shop) -> None:
     def said(*words: str) -> str:
         result = shop.command(*words)

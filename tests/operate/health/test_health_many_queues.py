@@ -17,6 +17,7 @@ from testbed.waiting import PATIENCE
 pytestmark = pytest.mark.usefixtures("own_registry")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "operation",
     [lambda broker: ProblemFinder(broker).find(), lambda broker: erase_value(broker, Value("ada@example.com"), True)],

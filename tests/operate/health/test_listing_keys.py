@@ -20,6 +20,7 @@ def listing(simulated, name, keys):
     return list_queues(broker(), [name], [])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "is_limit"), [("limited", True), ("understaffed", False)])
 def test_another_worker_is_advised_only_if_it_can_help(simulated, name, is_limit):
     problems = ProblemFinder(broker()).of_queues(listing(simulated, name, range(1000)))

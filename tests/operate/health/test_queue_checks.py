@@ -243,6 +243,7 @@ def test_no_broker(local: Project) -> None:
         assert "hushhush" not in result.out
 
 
+@pytest.mark.medium
 def test_what_is_not_known(local: Project) -> None:
     assert "[cannot-check]" in check(local, "queues", "nonesuch").out
     local.environment["POSTROOM_APP"] = "nonesuch"

@@ -60,6 +60,7 @@ def bottleneck(stage, queue):
     return held_back(report for report in stage.broker.reports({queue: 1}, 1.0) if report.queue == queue)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("queue", "most", "executors", "reason"),
     [
@@ -82,6 +83,7 @@ def test_a_backlog_gets_the_concurrency_that_helps_it(simulated, queue, most, ex
     assert bottleneck(simulated, queue).startswith(reason)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("flags", "queue", "most"),
     [
@@ -114,6 +116,7 @@ def test_a_ceiling_that_cannot_apply_is_refused(own_registry, decorator, error):
         decorator()(work)
 
 
+@pytest.mark.medium
 def test_a_queue_stays_below_the_size_at_which_a_partner_refuses_it(simulated):
     simulated.publish("throttled", *[{"capacity": 10}] * 400)
     start(simulated)
@@ -132,6 +135,7 @@ def test_a_queue_does_not_grow_against_a_partner_that_refuses_even_its_first_siz
     assert bottleneck(simulated, "throttled").startswith("it has 8 slots, because higher concurrency caused failures")
 
 
+@pytest.mark.medium
 def test_a_declared_ceiling_holds_through_a_reload(simulated):
     backlog(simulated, "narrow", 15)
     worker = start(simulated)
@@ -141,6 +145,7 @@ def test_a_declared_ceiling_holds_through_a_reload(simulated):
     assert most_at_once(simulated) == 3
 
 
+@pytest.mark.medium
 def test_short_jobs_are_not_charged_for_the_model_of_a_neighbour(simulated):
     simulated.publish(KINDS[1], *[{"waits": 0.5}] * 200)
     start(simulated, "--memory", "700MB", "--max-concurrency", "8", "--connections", "100", app=MANY)
@@ -159,6 +164,7 @@ def test_the_log_names_what_holds_a_backlog_back_once_a_minute(simulated):
     assert simulated.log().count(line) == simulated.log().count("held back") == 2
 
 
+@pytest.mark.medium
 def test_a_queue_does_not_crowd_a_small_service(simulated):
     backlog(simulated, "crowds", 700)
     start(simulated)
@@ -188,6 +194,7 @@ def test_a_hanging_queue_leaves_room_for_another(simulated):
     assert simulated.ns().count("crowds") == 8
 
 
+@pytest.mark.medium
 def test_many_hanging_queues_do_not_fill_a_small_container_with_what_they_might_need(simulated):
     for kind in KINDS[1:13]:
         simulated.publish(kind, {"waits": 200})
@@ -214,6 +221,7 @@ def test_a_quiet_queue_does_not_wait_for_the_turns_of_all_busy_ones(simulated):
     assert all(seconds_until_start(simulated, KINDS[0]) < 0.6 for _ in range(5))
 
 
+@pytest.mark.medium
 def test_a_large_job_gets_its_turn_among_many_small_ones(simulated):
     start(simulated, "--memory", "1GB", app=MANY)
     large = {"waits": 0.5, "memory": 500_000_000}
@@ -246,6 +254,7 @@ def test_the_reserve_goes_to_short_jobs_and_its_last_slot_to_an_urgent_one(simul
     assert most_at_once(simulated) == 20
 
 
+@pytest.mark.medium
 def test_jobs_that_compute_run_alone_on_the_main_thread(simulated):
     for kind in KINDS[:4]:
         simulated.publish(kind, *[{"computes": 0.3}] * 40)
@@ -261,6 +270,7 @@ def test_jobs_that_compute_run_alone_on_the_main_thread(simulated):
     assert all(each["is_main"] for each in computing)
 
 
+@pytest.mark.medium
 def test_long_computations_leave_a_process_to_a_short_one(simulated):
     start(simulated, app=MANY)
     simulated.publish(KINDS[0], {"computes": 0.5})
@@ -272,6 +282,7 @@ def test_long_computations_leave_a_process_to_a_short_one(simulated):
     assert all(len(queues) == 1 for queues in companies(simulated))
 
 
+@pytest.mark.medium
 def test_a_lone_job_gets_the_main_thread(simulated):
     start(simulated)
     for queue in ("waits", "declared", "waits"):
@@ -290,6 +301,7 @@ def test_a_job_that_is_not_thread_safe_never_has_company(simulated, flags):
     assert all(each["is_main"] for each in simulated.effects("begin") if each["n"] == "unsafe")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, long_runs.size(2, 12)))]
 )
@@ -333,6 +345,7 @@ def test_a_job_returns_to_the_process_that_has_its_model(simulated, memory):
     assert len({effect["process"] for effect in simulated.effects("end")}) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("queue", [KINDS[0], "unsafe_kind"])
 @pytest.mark.parametrize(("memory", "has_copies"), [("700MB", False), ("8GB", True)])
 def test_a_backlog_loads_its_model_again_only_if_that_fits(simulated, queue, memory, has_copies):
@@ -399,6 +412,7 @@ def test_flags_give_it_a_fixed_size(simulated):
     assert "raise --processes or --threads" in bottleneck(simulated, "waits")
 
 
+@pytest.mark.medium
 def test_an_idle_process_is_released(simulated):
     backlog(simulated, "computes", 30)
     worker = start(simulated)
@@ -420,6 +434,7 @@ def test_after_a_reload_new_jobs_do_not_wait_for_those_of_the_old_code(simulated
     assert len(simulated.ns()) == 40
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("quick_jobs", [0, 20])
 def test_large_jobs_stay_within_the_memory(simulated, quick_jobs):
     kernel = simulated.machine.kernel
@@ -465,6 +480,7 @@ def test_two_jobs_that_hang_do_not_wait_for_each_other(simulated):
     assert len(simulated.dead("hangs")) == 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("queue", "error"), [("waits", "ShuttingDown"), ("awaits", "CancelledError")])
 def test_a_deploy_interrupts_a_job_after_25_seconds_and_counts_no_attempt(simulated, queue, error):
     simulated.publish(queue, {"seconds": 100})
@@ -479,6 +495,7 @@ def test_a_deploy_interrupts_a_job_after_25_seconds_and_counts_no_attempt(simula
     assert [effect["attempt"] for effect in simulated.effects("begin")] == [1, 1]
 
 
+@pytest.mark.medium
 def test_a_shutdown_names_a_job_that_could_not_clean_up(simulated):
     simulated.publish("waits", {"seconds": 5})  # it takes the main thread, on which even a sleep is interrupted
     worker = start(simulated)

@@ -253,6 +253,7 @@ def test_without_autocommit_an_event_commits_nothing_of_another(
         assert (connection.connection is first) == (max_age != 0)
 
 
+@pytest.mark.medium
 @pytest.mark.databases("postgres")
 def test_a_connection_that_the_server_ended_between_events_is_replaced(max_age: float | None) -> None:
     with around("q", ()):

@@ -48,6 +48,7 @@ class Faulty(PostroomMixin):
         dealt = self.deal(self.careless)
         assert Guest.objects.count() == 20 + dealt.twice + dealt.crashed
 
+    @pytest.mark.medium
     def test_a_worker_that_is_once(self) -> None:
         once: Queue[str] = Queue("once", str)
         assign_queue(once, once=True)(careless)

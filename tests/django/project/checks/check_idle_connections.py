@@ -390,6 +390,7 @@ def test_other_parameters_replace_the_connection(
     eventually(lambda: not is_connected(outside, pid))
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_has_its_own_connection() -> None:
     pid = backend()

@@ -68,6 +68,7 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
 
 
+@pytest.mark.medium
 def test_a_step_that_every_flow_catches_is_a_problem_among_many_successes(simulated: SimulatedStage) -> None:
     simulated.consumer("--all", app="tests.apps.refunds")
     simulated.publish("orders", *[False] * 8)
@@ -100,6 +101,7 @@ def test_expired_events_name_a_slowdown(simulated: SimulatedStage) -> None:
     assert "slower than before: its jobs take 2.0 s each" in problems(simulated)[CheckState.DROPPED].what
 
 
+@pytest.mark.medium
 def test_an_occupied_pool_is_shown_before_the_queue_is_stuck(simulated: SimulatedStage) -> None:
     simulated.consumer("--queue", "plain", "--queue", "threads", "--processes", "1", "--threads", "2")
     simulated.publish("plain", *[{}] * 100)  # so that it prefetches many

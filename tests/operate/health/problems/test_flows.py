@@ -88,6 +88,7 @@ def test_a_restarted_flow_without_a_timeout_is_idle(
         assert len(waiting_too_long(broker, ["orders", "orders.signals"])) == reported
 
 
+@pytest.mark.medium
 def test_rounds_and_ids_do_not_make_another_kind_of_wait() -> None:
     assert kind_of("resize#2@14") == kind_of("resize")
     assert kind_of("?paid-4711") == kind_of("?paid-01K9ZQ") != kind_of("?refunded-4711")

@@ -52,6 +52,7 @@ def first_page(project: Project) -> str:
             server.wait(PATIENCE)
 
 
+@pytest.mark.medium
 def test_without_an_application_it_says_what_was_not_checked(local: Project) -> None:
     local.ok("declare", local.invites)
     with consuming(local) as consumer:

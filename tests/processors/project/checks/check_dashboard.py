@@ -109,6 +109,7 @@ def test_a_layout_does_not_repeat_the_heading(staff: Client, settings: Any, tmp_
     assert text(staff, "/queues/").count("Overview</h1>") == 1
 
 
+@pytest.mark.medium
 def test_the_overview_says_what_is_wrong(staff: Client, postroom: Any) -> None:
     queue_json_publish("orders", "a")
     assert postroom.published("orders")  # the transaction of the test counts as committed
@@ -148,6 +149,7 @@ def test_of_many_queues_those_with_problems_are_listed(staff: Client, monkeypatc
     assert "No queue has" in text(staff, "/queues/?find=%3Cb")
 
 
+@pytest.mark.medium
 def test_dead_letters_are_requeued_and_dropped(root: Client, postroom: Any, caplog: Any) -> None:
     bury(postroom, "unknown 1", "unknown 2", "unknown 3", "refused")
     page = dead(root)
@@ -275,6 +277,7 @@ def test_a_key_is_limited_paused_and_resumed(root, staff, postroom):
     assert "10 (declared: 2)" in text(root, path)
 
 
+@pytest.mark.medium
 def test_a_held_queue_says_why_it_waits_and_can_be_resumed(root, postroom):
     broker().queue("orders").held_until = broker().clock() + 600
     watch().forget("orders")

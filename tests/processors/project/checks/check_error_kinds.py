@@ -245,6 +245,7 @@ def publish_as_released(event: Event) -> None:
     queue_json_publish(errors, Occurred(legacy_kind_of(event), report_of(event), 1, time.time()))
 
 
+@pytest.mark.medium
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     "event",

@@ -196,6 +196,7 @@ def test_the_parameters_of_a_log_line_are_shown(log: dict[str, Any], shown: str,
     assert [error.title for error in keep()] == [shown]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("level", ["info", "debug", "log", 20])
 def test_messages_that_are_no_errors_are_shown_but_not_mailed(level: Any, keep: Keep, staff: Client) -> None:
     for _ in range(2):
@@ -276,6 +277,7 @@ def test_a_web_server_reads_envelopes_in_chunks() -> None:
 SCREENSHOT = b'{"type":"attachment","length":20000000}\n' + b"\n\x00\xff{}" * 4_000_000 + b"\n"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("pack", "encoding"),
     [(bytes, ""), (partial(gzip.compress, compresslevel=1), "gzip"), (partial(brotli.compress, quality=1), "br")],
@@ -370,6 +372,7 @@ def test_an_address_may_send_a_limited_number_of_errors(
     assert (lost.title, lost.count) == ("Errors were not reported: one address has sent too many", 5)
 
 
+@pytest.mark.medium
 def test_strangers_cannot_store_many_reports(keep: Keep, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postroom.processors.errors.workers.MAX_TOTAL_PUBLIC_SAMPLES", 4)
     collect.collect(event("the site's own"))
@@ -613,6 +616,7 @@ def outside_a_transaction(execute: Any, sql: str, params: Any, many: bool, conte
     return execute(sql, params, many, context)
 
 
+@pytest.mark.medium
 def test_each_script_is_loaded_only_once(tmp_path: Path, django_assert_max_num_queries: Any) -> None:
     frames = []
     for number in range(12):
@@ -802,6 +806,7 @@ def test_few_reports_of_strangers_are_kept(keep: Keep) -> None:
     assert {error.public: ErrorSample.objects.filter(kind=error).count() for error in keep()} == {True: 3, False: 5}
 
 
+@pytest.mark.medium
 def test_many_errors_can_be_deleted_at_once(keep: Keep, staff: Client) -> None:
     for number in range(60):
         collect.collect_public(event("x" * number))

@@ -212,6 +212,7 @@ def test_the_quote_and_the_signature_go(program: str) -> None:
     assert result.removesuffix("\n\nRegards,\nAda Lovelace") == "The lamp is broken."
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("program", TEMPLATES)
 @pytest.mark.parametrize("prefix", ["", "FW: ", "I: ", "VS: ", "VL: ", "Redir.: ", "Továbbítás: ", "ΠΡΘ: ", "전달: "])
 def test_a_mail_that_answers_nothing_keeps_what_it_quotes(program: str, prefix: str) -> None:

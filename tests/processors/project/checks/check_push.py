@@ -119,6 +119,7 @@ def test_many_devices_take_few_connections(services: PushServices, postroom: Any
     assert len({each.id for each in services.received}) == 1
 
 
+@pytest.mark.medium
 def test_a_failing_device_does_not_concern_the_others(ada: str, services: PushServices, postroom: Any) -> None:
     """The first answers are errors of all kinds. Everybody gets it in the end, and only once."""
     wrong = {
@@ -327,6 +328,7 @@ def _firebase(status: int, code: str, message: str = "no") -> Reply:
     return Reply(status, {"error": {"code": status, "message": message, "details": [{"errorCode": code}]}})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("address", "reply"),
     [
@@ -490,6 +492,7 @@ def test_long_texts_are_cut(ada: str, services: PushServices, postroom: Any) -> 
         push(ada, Notification("Hello", url=url + "x"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("badge", [0, 2**31 - 1])
 def test_badge_and_data_fit_every_service(badge, ada, services, postroom):
     data = {"thread": "é" * 993}
@@ -816,6 +819,7 @@ def _is_notified(user, services, postroom):
     return bool(services.received)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ["sign-out", "expiry", "new password", "deactivation", "another user"])
 def test_a_subscription_ends_with_its_login(ending, subscribed, services, postroom, advance):
     user, browser = subscribed

@@ -211,6 +211,7 @@ WAITS = {
 """Whether a schedule waits when its next run has just become due, and when that is long overdue."""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_overdue", [False, True])
 @pytest.mark.parametrize("state", WAITS, ids=lambda state: state.__name__)
 @pytest.mark.parametrize("kind", [InCode, AtRunTime, InDjango])

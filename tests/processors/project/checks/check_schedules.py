@@ -93,6 +93,7 @@ def test_what_was_missed(postroom: Any, missed: str, events: int) -> None:
     assert len(made) == events
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("missed", "waiting"), [("latest", 1), ("all", 3)])
 def test_events_do_not_pile_up_in_a_paused_queue(postroom: Any, missed: str, waiting: int) -> None:
     its = schedule(1, missed=missed)
@@ -331,6 +332,7 @@ def test_a_cron_without_a_zone_is_a_warning_outside_utc(settings: Any, zone: str
     assert ["'mornings' names no time zone" in message for message in found] == [True] * warns
 
 
+@pytest.mark.medium
 def test_the_admin(postroom: Any, client: Client) -> None:
     client.force_login(User.objects.create_superuser("ada"))
     fields = {"name": "weekly", "queue": reports.name, "payload": '{"customer": 7}', "every": "0 7 * * mon"}

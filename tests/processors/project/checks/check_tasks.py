@@ -101,6 +101,7 @@ def test_each_state_is_stored_as_the_signals_tell_it(postroom: Any, settings: An
     assert tasks.fail_once.get_result(result.id).enqueued_at == result.enqueued_at
 
 
+@pytest.mark.medium
 @pytest.mark.databases("postgres")
 @pytest.mark.django_db(transaction=True)
 def test_a_task_costs_two_statements_and_succeeds_once(postroom: Any) -> None:
@@ -256,6 +257,7 @@ def test_no_results_if_none_are_wanted(postroom: Any, told: list[tuple[str, str]
         result.refresh()
 
 
+@pytest.mark.medium
 def test_old_results_are_deleted(postroom: Any, transactional_db: None) -> None:
     old, delayed = tasks.add.enqueue(1), tasks.add.using(run_after=timezone.now() + timedelta(days=30)).enqueue(2)
     assert StoredResult._default_manager.get(pk=delayed.id).expires_at > timezone.now() + timedelta(days=36)
