@@ -111,10 +111,10 @@ def _resolve_positions(frames: list[Frame]) -> dict[GeneratedPosition, OriginalP
     """Returns the original position of each frame that a stored source map covers. It loads each map only once,
     because an untrusted report can alternate between scripts."""
     named = list(dict.fromkeys(frame.debug_id for frame in frames if frame.debug_id))
-    stored = set(SourceMap.objects.filter(debug_id__in=named).values_list("debug_id", flat=True))
+    stored = dict(SourceMap.objects.filter(debug_id__in=named).values_list("debug_id", "stored"))
     places = {}
     for debug_id in [each for each in named if each in stored][:MAX_SCRIPTS]:
-        script = _load(debug_id)
+        script = _load(debug_id, stored[debug_id])
         for line, column in {(frame.line, frame.column) for frame in frames if frame.debug_id == debug_id}:
             if place := _look_up(script, line, column):
                 places[debug_id, line, column] = place
@@ -122,8 +122,8 @@ def _resolve_positions(frames: list[Frame]) -> dict[GeneratedPosition, OriginalP
 
 
 @lru_cache(4)
-def _load(debug_id: str) -> Script:
-    """Loads the stored source map with this debug id."""
+def _load(debug_id: str, stored_at: float) -> Script:
+    """Loads the source map with this debug id. ``stored_at`` keeps the cache from returning a replaced map."""
     packed = SourceMap.objects.values_list("content", flat=True).get(debug_id=debug_id)
     return msgspec.msgpack.decode(zlib.decompress(packed), type=Script)
 

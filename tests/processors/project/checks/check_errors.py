@@ -633,6 +633,17 @@ def test_each_script_is_loaded_only_once(tmp_path: Path, django_assert_max_num_q
     assert files == [str(tmp_path / "0.js"), str(tmp_path / "1.js"), *(f"{each}.ts" for each in range(2, 12))] * 5
 
 
+def test_the_new_map_of_an_unchanged_script_replaces_the_old_one(tmp_path):
+    script = tmp_path / "same.js"
+    for file in ("before.ts", "renamed.ts"):
+        script.write_text(BUILT)
+        script.with_name("same.js.map").write_text(json.dumps(encode([Mapping(0, 0, file, 0, 0)])))
+        call_command("store_source_maps", str(tmp_path), verbosity=0)
+        frame = Frame(str(script), "f", 2, 1, debug_id=script.read_text().rpartition("=")[2].strip())
+        report = Report("id", 1.0, "", "", [Raised("E", "", [frame])])
+        assert with_sources(Occurred("kind", report, 1, 1.0)).report.exceptions[0].frames[0].file == file
+
+
 def test_source_code_has_a_limit(tmp_path: Path) -> None:
     script = tmp_path / "long.js"
     script.write_text(BUILT)
