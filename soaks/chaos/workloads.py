@@ -298,6 +298,8 @@ def vary_limits(workload: Workload, chance: Random, has_lines: bool) -> None:
         workload.total_limit = chance.choice((None, 2, 3))
     if has_lines and workload.has_keys:
         workload.changing = chance.choice((0, 0.4))
+    if workload.fair and not workload.limit and not workload.unique:
+        workload.total_limit = chance.choice((None, 3))
 
 
 def add_removals(workload: Workload) -> None:
