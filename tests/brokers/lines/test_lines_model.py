@@ -715,3 +715,18 @@ def test_a_delayed_first_job_is_debounced_up_to_the_maximum():
             history.enqueue_with(key=0)
         history.check()
         assert [job.number for job in history.model.running] == [0]
+
+
+def test_a_first_job_owns_its_key_while_the_only_worker_is_stopping():
+    with new_history(options=Options("first", counted="key", limit=1)) as history:
+        history.add_worker(slots=1)
+        history.enqueue_with(key=0)
+        history.check()
+        history.stop()
+        history.enqueue_with(key=0)
+        history.check()
+        history.finish()
+        history.check()
+        history.add_worker(slots=1)
+        history.check()
+        assert not history.unfinished
