@@ -29,7 +29,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-def event(key: str = "") -> InFlightEvent:
+def event(key: str | int = "") -> InFlightEvent:
     return InFlightEvent(Delivery("q", Message("id", b"1", {h.LIMIT_KEY: key}, 0.0), 0, 0))
 
 
@@ -39,6 +39,26 @@ def test_a_higher_rate_applies_at_once(clock: Clock) -> None:
     its.change(Throttle(interval=0.6))
     clock.now += 0.6
     assert its.start_next([event()], [], []) is not None
+
+
+def test_a_reload_keeps_the_wait_of_a_rate_that_was_changed_and_changed_back(clock: Clock) -> None:
+    limits = RateLimits(Throttle(interval=10))
+    limits.started(event())
+    limits.change(Throttle(interval=1))
+    limits.change(Throttle(interval=10))
+    clock.now += 60
+    limits.started(event())
+    limits.change(Throttle(interval=10))
+    clock.now += 5
+    assert limits.start_next([event()], [], []) is None
+    clock.now += 5
+    assert limits.start_next([event()], [], []) is not None
+
+
+def test_foreign_events_whose_keys_are_not_text_share_one_limit(clock: Clock) -> None:
+    limits = RateLimits(Throttle(at_once=1, by_key=True))
+    assert limits.start_next([event(8)], [event(7)], []) is None
+    assert limits.start_next([event("8")], [event(7)], []) is not None
 
 
 def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock) -> None:

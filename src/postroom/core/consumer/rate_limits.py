@@ -53,10 +53,11 @@ class RateLimits:
         if throttle != self.throttle:  # the estimates for postponed events no longer hold
             self._put_off.clear()
             self._put_off_of.clear()
-        self._set_throttle(throttle)
         latest = time.monotonic() + throttle.interval
-        for (line, _), moment in list(self._next.items()):
-            self._next[line, throttle.interval] = min(moment, latest)
+        for (line, interval), moment in list(self._next.items()):
+            if interval == self.throttle.interval:
+                self._next[line, throttle.interval] = min(moment, latest)
+        self._set_throttle(throttle)
 
     def _set_throttle(self, throttle: Throttle) -> None:
         self.throttle = throttle
@@ -188,8 +189,7 @@ class RateLimits:
 
     def _lines(self, event: InFlightEvent) -> LimitedLines:
         """Returns the lines whose limits apply to the event."""
-        key = event.delivery.message.headers.get(h.LIMIT_KEY, "") if self._level else ""
-        return event.delivery.limits or ((f"{self._level}{key}", self._declared),)
+        return event.delivery.limits or ((self._level + self._key(event), self._declared),)
 
     def _paces(self, event: InFlightEvent) -> list[Pace]:
         return [(line, limits.interval) for line, limits in self._lines(event) if limits.interval]
