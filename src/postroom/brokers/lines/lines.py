@@ -66,7 +66,6 @@ class Lines:
         self._events = EventLookup(source)
         self._unique = UniqueKeys(self._tree, self._events)
         self._checks_existence = False
-        self._earlier: EarlierLines | None = None  # only during a rebuild
 
     @property
     def is_new(self) -> bool:
@@ -435,14 +434,13 @@ class Lines:
 
     # Building the lines again
 
-    def keep_timers_of(self, earlier: "Lines") -> None:
-        """Tells new lines when each key has last started an event, and until when it is held, unless the options now
-        name another key."""
-        self._earlier = EarlierLines(self._source, earlier._tree, self._tree)
-        self._earlier.copy_timers()
-
-    def inherit(self, claims: Iterable[Claimed]) -> None:
-        """Tells new lines which events are held already."""
+    def inherit(self, claims: Iterable[Claimed], outdated: "Lines | None") -> None:
+        """Tells new lines which events are held already. If they replace ``outdated`` lines, each key also keeps its
+        hold and its wait for the rate, unless the options now name another key."""
+        earlier = None
+        if outdated is not None:
+            earlier = EarlierLines(self._source, outdated._tree, self._tree)
+            earlier.copy_timers()
         for claim in sorted(claims, key=attrgetter("published")):
             if claim.holder is None:
                 self.head.returns[claim.number] = claim.returns
@@ -458,9 +456,8 @@ class Lines:
             self._adopt(claim, claim.holder, path, h.priority(claim.headers), kept)
             self.head.inherited.add(claim.number)
             for name in (QUEUE, *path):
-                if self._interval_of(name) and not (self._earlier and self._earlier.had_rate(name)):
+                if self._interval_of(name) and not (earlier and earlier.had_rate(name)):
                     self._tree.rescale(name, last_start_at=self.now)  # It may have started just now.
-        self._earlier = None
 
     def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None) -> None:
         self.head.returns[claim.number] = claim.returns

@@ -327,10 +327,8 @@ class KeyedSubscription:
             return None
         lines = lines or self._new_lines(rules, None, standing)
         lines.begin(standing.now)
-        if outdated is not None:
-            lines.keep_timers_of(outdated)
         if lines.is_new:
-            lines.inherit(self._with_keys(self.store.claims(), rules))
+            lines.inherit(self._with_keys(self.store.claims(), rules), outdated)
             self._has_arrivals = True
         return lines
 
