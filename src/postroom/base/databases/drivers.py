@@ -3,6 +3,7 @@
 import inspect
 import select
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
@@ -40,7 +41,7 @@ def check_client(connection: Any, backend_pid: int) -> None:
             connection.commit()  # after an error, it rolls back
 
 
-class DriverConnection:
+class DriverConnection(ABC):
     """A connection that another thread may be using."""
 
     def __init__(self, connection: Any) -> None:
@@ -51,11 +52,11 @@ class DriverConnection:
         the connection."""
         return True
 
+    @abstractmethod
     def cancel(self) -> Callable[[], None] | None:
         """Cancels the running statement if that needs no waiting. Otherwise returns a function that does it."""
-        raise NotImplementedError
 
-    def discard_results(self, until: float) -> None:
+    def discard_results(self, until: float) -> None:  # noqa: B027 - Most drivers need nothing.
         """Reads and discards the results of a cancelled statement, if the driver needs that. Gives up at the
         monotonic time ``until``."""
 
