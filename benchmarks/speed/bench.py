@@ -19,6 +19,8 @@ from testbed.scene import ROOT, Scene, until
 from testbed.waiting import PATIENCE
 
 PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it for the cases that need it
+PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
+CORES = len(os.sched_getaffinity(0))
 
 MOST_DRAINED = 200_000
 """Of a larger backlog, only so many events are taken."""

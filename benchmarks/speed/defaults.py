@@ -12,9 +12,7 @@ system's processes.
 """
 
 import math
-import os
 import subprocess
-import sys
 import time
 
 import pika
@@ -26,11 +24,9 @@ from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-from .bench import PEERS_PYTHON, Figures, Rounds, python_version, rounded
+from .bench import CORES, PYTHON, Figures, Rounds, python_version, rounded
 
 APP = "benchmarks.apps.defaults"
-PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
-CORES = len(os.sched_getaffinity(0))
 CEILING = 256
 
 WORKER = f"postroom worker --app {APP}"

@@ -11,8 +11,6 @@ A wait lasts from the call that enqueues an ordinary job to the job's start. The
 first invitation to the end of the last. Memory is the largest PSS of all of a system's processes.
 """
 
-import os
-import sys
 import time
 
 from benchmarks.apps.everyday.traffic import INVITE, ORDINARY, plan
@@ -22,11 +20,9 @@ from testbed.result import Result, progress
 from testbed.scene import Scene, scene
 from testbed.waiting import PATIENCE
 
-from .bench import PEERS_PYTHON, Figures, python_version, rounded
+from .bench import CORES, PYTHON, Figures, python_version, rounded
 
 APP = "benchmarks.apps.everyday"
-PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
-CORES = len(os.sched_getaffinity(0))
 TUNED_THREADS = 256
 
 WORKER = f"postroom worker --app {APP}.jobs"
