@@ -172,7 +172,7 @@ def parameters(source: Any) -> list[griffe.Parameter]:
 def value(source: Any, name: str, default: Any) -> str | None:
     """Returns a default as text, with the value of a constant in place of its name."""
     if str(default) == "UNSET" and name == "timeout":  # a declared timeout is told from the default one
-        default = source.package["core.queues.assign.Options.timeout"].value
+        default = source.package["core.queues.options.Options.timeout"].value
     elif str(default) == "UNSET":  # an option that a flow passes on to its queue only if it is given
         default = source.package["Queue"].parameters[name].default
     if isinstance(default, griffe.ExprName) and default.name.isupper():

@@ -12,7 +12,7 @@ import postroom
 from postroom import errors
 from postroom.base.settings import SETTINGS
 from postroom.base.wire import headers
-from postroom.core.queues.assign import Options
+from postroom.core.queues.options import Options
 from postroom.extensions.jobs.decorator import JobOptions
 from postroom.extensions.jobs.enqueuer import EnqueueOptions, Enqueuer
 from postroom.extensions.jobs.observer import Observer

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from postroom.cli import process_queue
-from postroom.core.queues.assign import Options
+from postroom.core.queues.options import Options
 from postroom.core.queues.queue import Queue, QueueOptions
 from soaks.chaos.workloads import Workload
 from soaks.simulation.faults import FAULTS

@@ -18,7 +18,7 @@ from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.sizing.fixed import FixedSize
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import HandlerKind
+from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state
 
 

@@ -12,7 +12,7 @@ from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.executor.failure import Recalled
 from postroom.core.executor.protocol import QueueDeclaration, Start
 from postroom.core.executor.slot import Slot
-from postroom.core.queues.assign import HandlerKind
+from postroom.core.queues.options import HandlerKind
 
 DECLARED = QueueDeclaration(
     name="q", kind=HandlerKind.FUNCTION, max_attempts=1, backoff=1.0, max_crashes=1, max_bytes=1000

@@ -15,7 +15,7 @@ from postroom.core.consumer.in_flight import InFlight, InFlightEvent, InFlightSt
 from postroom.core.consumer.log import Log
 from postroom.core.consumer.settlement import Settlement
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import HandlerKind
+from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state
 
 DECLARATION = QueueDeclaration(

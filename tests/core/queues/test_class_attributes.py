@@ -6,7 +6,7 @@ import pytest
 
 from postroom import BatchWorker, Worker, assign_queue, queue_json_publish
 from postroom.core.queues import registry
-from postroom.core.queues.assign import Options
+from postroom.core.queues.options import Options
 from postroom.errors import DeclarationError
 from postroom.testing.room import Room
 

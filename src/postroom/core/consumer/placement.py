@@ -8,7 +8,7 @@ from collections.abc import Callable
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import Declared, QueueDeclaration
-from postroom.core.queues.assign import DEFAULT_TIMEOUT, HandlerKind
+from postroom.core.queues.options import DEFAULT_TIMEOUT, HandlerKind
 from postroom.errors import DeclarationError, PostroomError
 
 from .blocked_loop import BLOCKS_LOOP

@@ -11,7 +11,7 @@ from postroom.base.policy import prefetch
 from postroom.base.policy.failures import Failures, Origin
 from postroom.base.wire import headers as h
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import DEFAULT_TIMEOUT
+from postroom.core.queues.options import DEFAULT_TIMEOUT
 
 from .active_queues import ActiveQueues
 from .capacity import Capacity

@@ -33,7 +33,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
-from postroom.core.queues.assign import HandlerKind, Options
+from postroom.core.queues.options import HandlerKind, Options
 from postroom.core.runtime.extension import QueuePolicy
 
 # Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.

@@ -23,8 +23,9 @@ from postroom.base.wire.codec import BadBody
 from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import encoded
-from postroom.core.queues.assign import Assignment, HandlerKind
+from postroom.core.queues.assign import Assignment
 from postroom.core.queues.class_attributes import name_instance
+from postroom.core.queues.options import HandlerKind
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.extension import Extension, Handler

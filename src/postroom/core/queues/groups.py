@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from postroom.errors import UnknownQueue, did_you_mean
 
 from . import registry
-from .assign import Options
+from .options import Options
 
 Groups = Mapping[str, list[str]]
 """The names of the queues in each group."""

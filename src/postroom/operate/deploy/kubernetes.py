@@ -10,7 +10,7 @@ from msgspec import structs
 
 from postroom.base.system.endpoint import ALL_INTERFACES
 from postroom.core.queues import registry
-from postroom.core.queues.assign import DEFAULT_TIMEOUT
+from postroom.core.queues.options import DEFAULT_TIMEOUT
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import SettingsError
 from postroom.operate.health.backlog import (

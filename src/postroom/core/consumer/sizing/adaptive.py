@@ -24,7 +24,7 @@ from postroom.base.wire import headers as h
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
-from postroom.core.queues.assign import HandlerKind
+from postroom.core.queues.options import HandlerKind
 
 from .executor_load import BUSY_SHARE, ExecutorLoad
 from .profile import Charge, Company, QueueProfile

@@ -7,7 +7,7 @@ from postroom.base.policy.report import Bottleneck
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.assign import HandlerKind
+from postroom.core.queues.options import HandlerKind
 
 from .size import Bounds, Place, PoolSize, declared_bounds, declares_size, mark_preferred, spread
 
