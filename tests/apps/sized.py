@@ -59,6 +59,11 @@ def declared() -> None:
     wait(1)
 
 
+@job(processes=6)
+def spread() -> None:
+    wait(1)
+
+
 @assign_queue("assigned")
 def assigned(payload: dict) -> None:
     wait(1)

@@ -13,6 +13,7 @@ from postroom import DeclarationError, assign_queue, job
 from postroom.base.bottlenecks import held_back
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.wire import headers as h
+from soaks.simulator import programs
 from soaks.simulator.database import SimulatedDatabase
 from tests import long_runs
 
@@ -378,6 +379,16 @@ def test_running_jobs_that_stay_small_let_more_start_in_a_small_container(simula
     start(simulated, "--memory", "512MB", app=MANY)
     time.sleep(9)
     assert most_at_once(simulated) == running
+
+
+def test_declared_processes_start_without_pauses_even_if_the_import_is_slow(simulated, monkeypatch):
+    monkeypatch.setattr(programs, "IMPORT_SECONDS", (5, 5))
+    start(simulated, "--no-fork")
+    backlog(simulated, "unsafe", 2)  # The second process shows the worker how long an import takes.
+    time.sleep(30)
+    backlog(simulated, "spread", 200)
+    time.sleep(4 * 5 + 1)  # The four further processes import one after the other.
+    assert len({effect["process"] for effect in simulated.effects("begin") if effect["n"] == "spread"}) == 6
 
 
 def test_jobs_stay_within_the_limit_of_open_files(simulated):
