@@ -1,7 +1,7 @@
 """Writes the figures of benchmarks into the tables of ``docs/performance.md``.
 
 A table stands below a comment such as ``<!-- bench sqlite -->``. A figure that a run has not measured keeps its old
-row.
+value. In a table with a column for each system, a figure's label is ``row: column``.
 """
 
 import os
@@ -24,7 +24,7 @@ SECONDS = "{:.1f} s"
 
 SYSTEMS = ("Postroom", "Celery", "Dramatiq", "Taskiq")
 LOADS = {"waits": "an I/O-bound job of 1 s", "awaits": "an async I/O-bound job of 1 s", "computes": "a CPU-bound job"}
-TUNED_SYSTEMS = {"Postroom": "postroom", "Celery, tuned": "celery tuned", "Dramatiq, tuned": "dramatiq tuned"}
+TUNED_SYSTEMS = {"Postroom": "postroom", "Celery": "celery tuned", "Dramatiq": "dramatiq tuned"}
 TUNED_LOADS = {"waits": LOADS["waits"], "brief": "an I/O-bound job of 50 ms", "computes": LOADS["computes"]}
 EVERYDAY_SYSTEMS = {"Postroom": "postroom", "Dramatiq": "dramatiq", "Dramatiq, tuned": "dramatiq tuned"}
 EVERYDAY_MEASURES = {
@@ -32,6 +32,8 @@ EVERYDAY_MEASURES = {
     "the longest wait": ("longest_ms", "{:,.0f} ms"),
     "a burst of 300 invitations": ("burst_seconds", SECONDS),
 }
+
+COLUMNS = {"defaults": SYSTEMS, "everyday": tuple(EVERYDAY_SYSTEMS)}
 
 BASE = "100 jobs, 2 workers"
 FLEET = "100 jobs, 20 workers"
@@ -51,13 +53,13 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for system in SYSTEMS
         },
         **{
-            f"{what}, at full speed: {label}": (f"{row}/{contender}/steady", "{:,.1f} / s")
+            f"{what}, tuned: {label}": (f"{row}/{contender}/steady", "{:,.1f} / s")
             for row, what in TUNED_LOADS.items()
             for label, contender in TUNED_SYSTEMS.items()
             if (row, contender) != ("computes", "celery tuned")
         },
-        "a CPU-bound job, at full speed: Celery": ("computes/celery/steady", "{:,.1f} / s"),
-        "idle memory: `postroom worker`": ("idle/postroom/mb", MEGABYTES),
+        "a CPU-bound job, tuned: Celery": ("computes/celery/steady", "{:,.1f} / s"),
+        "idle memory: Postroom": ("idle/postroom/mb", MEGABYTES),
     },
     "everyday": {
         **{
@@ -65,7 +67,7 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for measure, (figure, form) in EVERYDAY_MEASURES.items()
             for label, contender in EVERYDAY_SYSTEMS.items()
         },
-        "the longest wait with `--memory 512MB`": ("small/postroom/longest_ms", "{:,.0f} ms"),
+        "the longest wait with `--memory 512MB`: Postroom": ("small/postroom/longest_ms", "{:,.0f} ms"),
         "memory of a large application: Postroom": ("large/postroom/mb", MEGABYTES),
         "memory of a large application: Dramatiq, tuned": ("large/dramatiq tuned/mb", MEGABYTES),
     },
@@ -134,22 +136,53 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
 }
 
 
+def read(case: str) -> dict[str, str]:
+    """Returns the figures in the table of this benchmark, by their labels."""
+    shown = {}
+    for line in _find_table(case)[0].splitlines()[2:]:
+        row, *cells = (cell.strip() for cell in line.split("|")[1:-1])
+        shown |= {label: cell for label, cell in zip(_labels(case, row), cells, strict=True) if cell}
+    return shown
+
+
 def write(case: str, figures: Mapping[str, Any]) -> None:
     """Renews the table of this benchmark, and for ``everyday`` also the README's chart."""
-    text = PAGE.read_text("utf-8")
-    table = re.search(rf"(?<=<!-- bench {case} -->\n)(?:\|.*\n)*", text)
-    if table is None:
-        raise SystemExit(f"{PAGE.name} has no table for the bench {case}")
-    rows = dict(re.findall(r"^\| (.+?) \| (.+?) \|$", table[0], re.MULTILINE))
+    shown = read(case)
     measured = {label: _shown(figures, *where) for label, where in ROWS[case].items()}
-    rows |= {label: shown for label, shown in measured.items() if shown}
+    shown |= {label: figure for label, figure in measured.items() if figure}
     python = figures.get("python", platform.python_version())
     machine = f"{os.cpu_count()} cores, Python {python}, {time.strftime('%Y-%m')}"
-    lines = [f"| `make bench CASE={case}` | {machine} |", "|---|---|"]
-    lines += [f"| {label} | {rows[label]} |" for label in ROWS[case] if label in rows]
-    PAGE.write_text(text[: table.start()] + "\n".join(lines) + "\n" + text[table.end() :], "utf-8")
+    table = _find_table(case)
+    before, after = table.string[: table.start()], table.string[table.end() :]
+    PAGE.write_text(before + _format_table(case, machine, shown) + after, "utf-8")
     if case == "everyday":
-        _draw_everyday(rows)
+        _draw_everyday(shown)
+
+
+def _find_table(case: str) -> re.Match[str]:
+    table = re.search(rf"(?<=<!-- bench {case} -->\n)(?:\|.*\n)*", PAGE.read_text("utf-8"))
+    if table is None:
+        raise SystemExit(f"{PAGE.name} has no table for the bench {case}")
+    return table
+
+
+def _labels(case: str, row: str) -> list[str]:
+    return [f"{row}: {column}" for column in COLUMNS[case]] if case in COLUMNS else [row]
+
+
+def _format_table(case: str, machine: str, shown: Mapping[str, str]) -> str:
+    command = f"`make bench CASE={case}`"
+    if case in COLUMNS:
+        head = [f"{command}: {machine}", *COLUMNS[case]]
+        rows = list(dict.fromkeys(label.rpartition(": ")[0] for label in ROWS[case]))
+    else:
+        head = [command, machine]
+        rows = list(ROWS[case])
+    lines = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
+    for row in rows:
+        cells = [shown.get(label, "") for label in _labels(case, row)]
+        lines.append(f"| {row} | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
 
 
 def _draw_everyday(rows: Mapping[str, str]) -> None:
