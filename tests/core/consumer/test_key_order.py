@@ -137,14 +137,15 @@ def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     publish(stage, "ordered", "b", {"n": "b-0", "do": "snooze for long"}, {"n": "b-1"})
     consumer = stage.consumer("--queue", "ordered", app=APP)
-    stage.until(lambda: "a-0" in stage.ns("begin"))
+    stage.until(lambda: {"a-0", "b-0"} <= set(stage.ns("begin")))
     consumer.terminate()
     heir = stage.consumer("--queue", "ordered", app=APP)
     stage.open_gate()
     assert consumer.wait(PATIENCE) == 0
     stage.until(lambda: ends(stage, "a") == list(range(10)))
     assert stage.stop(heir) == 0
-    assert stage.broker.figures("ordered").ready == 2
+    left = stage.broker.figures("ordered")
+    assert (left.ready, left.delayed) == ((1, 1) if stage.broker.keeps_lines else (2, None))
 
 
 @pytest.mark.slow
