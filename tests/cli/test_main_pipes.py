@@ -38,7 +38,7 @@ def test_the_result_of_a_check_passes_through_a_pipe(tmp_path: Path) -> None:
     written = postroom(tmp_path, "check consumers receipts --cron -")
     read = postroom(tmp_path, "check consumers --cron-read -", written.stdout)
     assert written.returncode == read.returncode == 2
-    assert written.stdout.split("|")[1:] == ["2", "CRITICAL", read.stdout]
+    assert written.stdout.split("|")[1:] == ["2", "CRITICAL", read.stdout.replace("|", "/")]
     assert not (tmp_path / "-").exists()
 
 

@@ -21,6 +21,7 @@ half of its timeout, few attempts fail, no executor leaks memory, and deploys cu
 
 import argparse
 import os
+import re
 import sys
 import tempfile
 import time
@@ -285,7 +286,12 @@ def _read(path: str, what: str, most: float) -> tuple[int, str]:
         return _old(what, f"{path} cannot be read ({error}): install what `postroom deploy cron` prints")
     if age > most:
         return _old(what, f"{path} was written {span(age)} ago, so the current state is unknown")
-    return level.value, text
+    return level.value, _restore_performance_data(text)
+
+
+def _restore_performance_data(text: str) -> str:
+    """Puts ``|`` back before the measures. The file has ``/`` there, because ``|`` separates its fields."""
+    return re.sub(r" /((?: '[^']+'=\S+)+)$", r" |\1", text)
 
 
 def _old(what: str, why: str) -> tuple[int, str]:

@@ -257,6 +257,15 @@ def test_what_is_not_known(local: Project) -> None:
 
 
 @pytest.mark.medium
+def test_nagios_gets_the_performance_data_from_the_state_file(local: Project, tmp_path: Path) -> None:
+    file = str(tmp_path / "state")
+    assert local.command("declare").status == 0
+    head = check(local, "queues", "--cron", file).out.splitlines()[0]
+    assert f"'{local.invites} ready'=0" in head.partition(" | ")[2]
+    assert check(local, "queues", "--cron-read", file).out == f"{head}\n"
+
+
+@pytest.mark.medium
 def test_the_state_file(local: Project, tmp_path: Path) -> None:
     file = tmp_path / "state"
     result = check(local, "consumers", "--cron", str(file))
@@ -267,7 +276,7 @@ def test_the_state_file(local: Project, tmp_path: Path) -> None:
     assert local.invites in text
     assert [path.name for path in tmp_path.iterdir() if "state" in path.name] == ["state"]
     read = check(local, "consumers", "--cron-read", str(file))
-    assert (read.status, read.out) == (2, text + "\n")
+    assert (read.status, read.out) == (2, result.out.splitlines()[0] + "\n")
 
     os.utime(file)
     file.write_text(f"{int(time.time()) - 601}|0|OK|POSTROOM CONSUMERS OK - 1 queue\n")
