@@ -304,6 +304,8 @@ def test_a_jobs_module_that_cannot_be_imported_is_reported(tmp_path: Path) -> No
     status, told = site.python("-m", "django", "check")
     assert status == 1
     assert "store.jobs: (postroom.E002) It cannot be imported: NameError" in told
+    _, told = site.python("-m", "django", "postroom", "queues")
+    assert "the Django project cannot be imported: NameError" in told
 
 
 @pytest.mark.medium

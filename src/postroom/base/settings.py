@@ -313,3 +313,8 @@ PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
     "dashboard_url": _dashboard_url,
 }
 """The functions that validate and convert a setting, given its value and source. All other settings are strings."""
+
+
+def describe_app(app: str) -> str:
+    """Returns how a message names the application, so that a project's error is not blamed on Django itself."""
+    return "the Django project" if app == DJANGO else app

@@ -68,7 +68,8 @@ def run(args: Any) -> None:
             payload = parse_exactly(args.json.removeprefix("\ufeff").encode())
         except BadBody as error:
             raise PostroomError(
-                f"that is not JSON: {error}. It was {args.json[:80]!r}; quote it for the shell"
+                f"that is not JSON: {error}. It was {args.json[:80]!r}. "
+                "Use double quotes inside it, and single quotes around it for the shell"
             ) from error
         event = publish_json(
             declared, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.job_id)

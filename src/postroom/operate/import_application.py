@@ -3,6 +3,7 @@
 import traceback
 from types import ModuleType
 
+from postroom.base.settings import describe_app
 from postroom.core.queues import discovery
 from postroom.errors import DeclarationError, PostroomError
 
@@ -15,7 +16,7 @@ def load_application(app: str) -> ModuleType:
     except PostroomError:
         raise
     except Exception as error:
-        raise DeclarationError(f"{app} cannot be imported: {describe_import_error(error)}") from error
+        raise DeclarationError(f"{describe_app(app)} cannot be imported: {describe_import_error(error)}") from error
 
 
 def describe_import_error(error: Exception) -> str:

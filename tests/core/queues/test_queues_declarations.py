@@ -192,7 +192,8 @@ def test_what_cannot_be_a_worker() -> None:
         (Yields, "consume_batch is a generator"),
         (generator, "is a generator"),
         (async_generator, "is a generator"),
-        (no_argument, r"no_argument\(\) cannot be a handler"),
+        (no_argument, r"no_argument\(\) cannot be a handler.*add a parameter"),
+        (type("NoSelf", (Worker,), {"consume": lambda event: None}), "needs self as its first parameter"),
         (
             two_arguments,
             r"two_arguments\(email, name\) cannot be a handler, because that is called with one argument",

@@ -222,9 +222,8 @@ class Codec(Generic[P]):
         except (BadBody, TypeError, ValueError, OverflowError) as error:
             says_where = isinstance(error, BadBody) or is_pydantic(type(payload))
             reason = error if says_where else _where(payload, error)
-            raise WrongPayload(
-                f"the payload for queue {queue!r} does not match {name_of(self.type)}: {reason}"
-            ) from error
+            fault = "cannot be stored as JSON" if self.type is Any else f"does not match {name_of(self.type)}"
+            raise WrongPayload(f"the payload for queue {queue!r} {fault}: {reason}") from error
         if loses_nan:
             raise WrongPayload(f"the payload for queue {queue!r} holds NaN or infinity, which JSON cannot carry")
         return body

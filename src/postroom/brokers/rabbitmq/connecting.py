@@ -194,7 +194,7 @@ async def _shake_hands(sock: ssl.SSLSocket) -> None:
 
 def _refusal(error: ChannelClosed, address: Address) -> CannotConnect:
     if isinstance(error, NotPermitted):
-        reason = f"the login of user {address.user!r} was refused: check user and password"
+        reason = f"the login of user {address.user!r} was refused: check the password in the URL or the secrets file"
         return CannotConnect(reason, permanent=True)
     if error.code == NOT_ALLOWED and "limit" not in str(error):
         reason = f"the virtual host {address.vhost!r} does not exist or user {address.user!r} may not use it"

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from postroom.base.settings import describe_app
 from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
 from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
@@ -48,7 +49,7 @@ async def ask(app: str) -> Application:
         try:
             return await asyncio.to_thread(process.call, Start(app, {}, sys.path, False), TIMEOUT)
         except NoAnswer as error:
-            raise DeclarationError(f"{app} cannot be imported: {error}") from None
+            raise DeclarationError(f"{describe_app(app)} cannot be imported: {error}") from None
 
 
 def _describe(app: str) -> Application:

@@ -6,6 +6,7 @@ import time
 from contextlib import closing
 from typing import Final
 
+from postroom.base.settings import describe_app
 from postroom.core.executor.protocol import Start
 from postroom.errors import PostroomError
 
@@ -44,7 +45,7 @@ def _ask(start: Start) -> str:
         try:
             return process.call(start, IMPORT_TIMEOUT)
         except NoAnswer as error:
-            raise PostroomError(f"{start.app} cannot be imported: {error}") from error
+            raise PostroomError(f"{describe_app(start.app)} cannot be imported: {error}") from error
 
 
 def _answer(start: Start) -> str:

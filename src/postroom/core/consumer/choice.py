@@ -15,7 +15,7 @@ from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, di
 log = logging.getLogger("postroom")
 
 MAX_NAMES: Final = 3  # in one sentence
-WHERE: Final = "in the jobs.py or workers.py of an installed Django app, or in the module that --app names"
+WHERE: Final = "in the jobs.py or queue_processors.py of an installed Django app, or in the module that --app names"
 
 
 class Choice(Struct, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from postroom.base.formatting import some_of
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.startup import PoolFlags
-from postroom.base.settings import default_grace
+from postroom.base.settings import default_grace, describe_app
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.endpoint import serve
 from postroom.base.system.libraries import is_library
@@ -172,7 +172,7 @@ async def _first_executor(
     """Starts the first executor, and returns it with the declarations. Raises DeclarationError if the import fails,
     unless ``reload`` lets it wait for a correction. A dead executor is restarted with backoff, except with
     ``until_empty``."""
-    app = options.app
+    app = describe_app(options.app)
     failures = 0
     while True:
         try:

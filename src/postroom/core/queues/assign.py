@@ -410,11 +410,14 @@ def _check_arguments(called: Any, *event: None) -> None:
         declared.bind(*event)
     except TypeError:
         names = ", ".join(declared.parameters)
-        instead = (
-            "write @flow above a function that takes a Run"
-            if "run" in declared.parameters
-            else "if you need several values, publish a dataclass"
-        )
+        if "run" in declared.parameters:
+            instead = "write @flow above a function that takes a Run"
+        elif len(declared.parameters) >= len(event):
+            instead = "if you need several values, publish a dataclass"
+        elif len(event) > 1 and "self" not in declared.parameters:
+            instead = "a method also needs self as its first parameter"
+        else:
+            instead = "add a parameter for it"
         raise DeclarationError(
             f"{called.__qualname__}({names}) cannot be a handler, because that is called with one argument, the "
             f"event's payload; {instead}"

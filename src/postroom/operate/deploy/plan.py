@@ -12,7 +12,7 @@ from types import ModuleType
 
 from msgspec import Struct, structs
 
-from postroom.base.settings import Settings, default_grace
+from postroom.base.settings import Settings, default_grace, describe_app
 from postroom.base.system.release_link import find_link, with_folder_replaced
 from postroom.base.url import masked
 from postroom.core.queues import registry
@@ -175,7 +175,7 @@ def plan(
     dedicated = [queue for queue, assignment in assignments.items() if assignment.options.dedicated]
     if not assignments:
         raise DeclarationError(
-            f"there is nothing to deploy: no queue of {app} has a job or a handler. {NAME_THE_FACTORY}"
+            f"there is nothing to deploy: no queue of {describe_app(app)} has a job or a handler. {NAME_THE_FACTORY}"
         )
     if not with_secrets:
         _refuse_secrets(current)
@@ -282,7 +282,8 @@ def _refuse_secrets(current: Settings) -> None:
         if copied and url and masked(url) != url:
             raise SettingsError(
                 f"the setting {name}, from {current.sources[name]}, holds a password, which must not be in the files "
-                "for production: put it into a file of its own and name that file in the setting secrets"
+                "for production: move it from the URL into a file, and name that file in the setting secrets "
+                "(POSTROOM_SECRETS)"
             )
 
 
