@@ -126,7 +126,7 @@ class DjangoDatabase:
 
     def bridge(self, what: str) -> NoReturn:
         raise DeclarationError(
-            f"{what} cannot run once, because Django has no async transactions: make it a plain def"
+            f"{what} cannot run once, because Django has no async transactions: make it synchronous"
         )
 
 

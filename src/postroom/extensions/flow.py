@@ -275,8 +275,8 @@ def _check(given: DeclareFlow, target: Any) -> None:
         )
     if _is_async(target) and not inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is Run:
         raise DeclarationError(
-            f"flow {name} is a plain function with an async decorator, so nothing would await its steps: write "
-            f"async def {name}(run: AsyncRun, …), or use a plain decorator"
+            f"flow {name} is a synchronous function with an async decorator, so nothing would await its steps: "
+            f"write async def {name}(run: AsyncRun, …), or use a synchronous decorator"
         )
     allowed = (Run, AsyncRun, Any) if _is_async(target) else (Run, Any)
     if not signature(target).parameters or _run_type(target) not in allowed:

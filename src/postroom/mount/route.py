@@ -43,7 +43,7 @@ class Request(Struct):
         if not inspect.isawaitable(result):
             return result
         if self.wait_for is None:
-            raise PostroomError(f"{function!r} is async, which needs an ASGI application: write a plain function")
+            raise PostroomError(f"{function!r} is async, which needs an ASGI application: make it synchronous")
         return self.context.run(self.wait_for, result)
 
     def parameters(self) -> dict[str, str]:

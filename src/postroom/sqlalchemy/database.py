@@ -275,7 +275,7 @@ class SQLAlchemyDatabase:
         if self.binding.async_engine is None:
             raise DeclarationError(
                 f"{what} cannot run once, because no async engine is bound: pass one to postroom.sqlalchemy.bind(), "
-                "or make it a plain def"
+                "or make it synchronous"
             )
         return _Greenlets()
 

@@ -101,7 +101,7 @@ class Faults(ContextDecorator):
     def __call__(self, function: F) -> F:
         """Decorates a plain function. Raises TypeError for other functions, whose body would run outside."""
         if not inspect.isfunction(function) or inspect.iscoroutinefunction(function):
-            raise TypeError("faults() decorates plain functions; in an async one use `with faults(…):`")
+            raise TypeError("faults() decorates synchronous functions; in an async one use `with faults(…):`")
         return super().__call__(function)
 
     def deal(self, fault: str, queue: str, events: Sequence[str]) -> bool:

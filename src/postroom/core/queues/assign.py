@@ -397,7 +397,7 @@ def _kind_of_class(target: type) -> HandlerKind:
     for hook in ("start", "stop"):
         if inspect.iscoroutinefunction(getattr(target, hook)):
             raise DeclarationError(
-                f"{target.__qualname__}.{hook} is async, and {name} is not: make {name} async too, or {hook} plain"
+                f"{target.__qualname__}.{hook} is async, and {name} is not: make both async, or both synchronous"
             )
     return HandlerKind.CLASS if name == "consume" else HandlerKind.BATCH
 

@@ -63,8 +63,8 @@ def around_publish(function: AroundPublish) -> AroundPublish:
     """
     if is_a(inspect.isasyncgenfunction, function) or is_a(inspect.iscoroutinefunction, function):
         raise DeclarationError(
-            f"around_publish takes a plain generator function, and {name_of(function)} is async: it also runs where "
-            "there is no event loop, so remove the async"
+            f"around_publish takes a synchronous generator function, and {name_of(function)} is async: "
+            "it also runs where there is no event loop, so remove the async"
         )
     current().extensions.install(_PublishMiddleware(function))
     return function

@@ -101,8 +101,9 @@ def _refuse_unfinished(definition: Definition, returned: Any) -> Any:
         if inspect.iscoroutine(returned):
             returned.close()
         raise DeclarationError(
-            f"flow {definition.queue.name!r} has returned a {type(returned).__name__}, so it has not run. A plain "
-            "flow needs plain decorators, and an async flow the annotation run: AsyncRun. Do not return a generator"
+            f"flow {definition.queue.name!r} has returned a {type(returned).__name__}, so it has not run. "
+            "A synchronous flow needs synchronous decorators, and an async flow the annotation run: AsyncRun. "
+            "Do not return a generator"
         )
     return returned
 
