@@ -4,8 +4,8 @@
   and alerting, exit cleanly when it needs a new executor, and lose nothing.
 - ``keys``: consumers of 0.4 and of this source take over from each other, and back, under a backlog. Every event runs
   once, in its order and within its limit.
-- ``formats``: this source finishes what 0.5 has stored: a waiting flow, a schedule, a result with its output, and
-  jobs with a secret, an order and call details. Then 0.5 does the same for this source, as after a downgrade.
+- ``formats``: this source finishes what 0.6 has stored: a waiting flow, a schedule, a result with its output, and
+  jobs with a secret, an order and call details. Then 0.6 does the same for this source, as after a downgrade.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
   except for the expected log lines in ``REWORDED`` and ``STATE_WORDS``. Test files that cannot be imported because
   they use private names are counted apart. So are pages whose email settings Django 6.1 itself refuses; Python 3.11
@@ -47,6 +47,8 @@ FORMATS_EFFECTS = (
 """What each round of ``FORMATS_APP`` must note exactly once."""
 EVENTS = 100
 """How many events are published in each of the three phases of an upgrade."""
+LAST_IMPORT = "postroom/extensions/results/__pycache__/cleanup.*.pyc"
+"""The bytecode of the last module that a starting consumer imports, which may be after its first events."""
 FIRST_ALERT = 240.0
 """Seconds within which a consumer reports a dead letter."""
 MANUAL = ("--noconftest", "-n", "3", "tests/docs/test_pages.py::test_what_the_page_shows_works")
@@ -185,9 +187,10 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     def consumed(number: int) -> bool:
         return until(lambda: len(set(here.effects())) >= number, PATIENCE)
 
-    old = here.consumer("soaks.apps.upgraded", "--no-fork", **environment)
+    old = here.consumer("soaks.apps.upgraded", "--no-fork", PYTHONDONTWRITEBYTECODE="", **environment)
     publish(1, EVENTS)
     consumed(EVENTS)
+    result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), PATIENCE), 1)
     shutil.rmtree(installed / "postroom")
     shutil.copytree(Path(postroom.__file__).parent, installed / "postroom")
     publish(EVENTS + 1, 2 * EVENTS)
