@@ -75,6 +75,16 @@ def test_an_unpacked_typed_dict_gives_each_keyword_its_type(postroom):
         report.enqueue(end=DAY)
 
 
+def test_an_unpacked_typed_dict_with_an_unreadable_type_is_refused(postroom):
+    class Filters(TypedDict):
+        owner: "Customer"  # noqa: F821
+
+    def search(**filters: Unpack[Filters]) -> None: ...
+
+    with pytest.raises(DeclarationError, match=r"search cannot be read.*Customer.*TYPE_CHECKING"):
+        job(search)
+
+
 def test_a_schedule_passes_no_keywords(postroom):
     calls = []
     sweep = job("sweep", every="1h")(lambda **options: calls.append(options))

@@ -68,6 +68,11 @@ def field_hints(cls: type) -> dict[str, Any] | None:
         return None
 
 
+def annotated_fields(cls: type) -> dict[str, Any]:
+    """Returns the types of a class's attributes with their ``Annotated`` and ``Required``. Raises NameError."""
+    return get_type_hints(cls, include_extras=True)
+
+
 def without_metadata(hint: Any) -> Any:
     """Returns a type without its ``Annotated``, at any depth."""
     return get_type_hints(SimpleNamespace(__annotations__={"hint": hint}))["hint"]

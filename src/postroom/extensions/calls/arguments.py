@@ -70,14 +70,18 @@ def payload_fields(what: str, function: Callable[..., Any], signature: inspect.S
     try:
         annotations = {name: type_hint(function, name, include_extras=True) for name in parameters}
     except NameError as error:
-        raise DeclarationError(
-            f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
-            "they name outside `if TYPE_CHECKING`"
-        ) from error
+        raise unreadable_annotations(what, error) from error
     return {
         name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]
         for name, parameter in parameters.items()
     }
+
+
+def unreadable_annotations(what: str, error: NameError) -> DeclarationError:
+    return DeclarationError(
+        f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
+        "they name outside `if TYPE_CHECKING`"
+    )
 
 
 def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, Any]) -> Any:

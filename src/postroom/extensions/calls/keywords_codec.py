@@ -3,12 +3,13 @@
 import inspect
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, Final, NotRequired, Required, get_args, get_origin, get_type_hints
+from typing import Any, Final, NotRequired, Required, get_args, get_origin
 
+from postroom.base.system.annotations import annotated_fields
 from postroom.base.wire.codec import Codec, arguments_type
 from postroom.base.wire.secret import mentions_secret
 
-from .arguments import SHAPES, checked_type, fields_in, payload_fields
+from .arguments import SHAPES, checked_type, fields_in, payload_fields, unreadable_annotations
 
 MAX_CACHED_CODECS: Final = 256
 
@@ -22,7 +23,7 @@ class KeywordsCodec(Codec[Any]):
     def __init__(self, named: Any, keyword_type: Any) -> None:
         super().__init__(named)
         self.has_secrets = mentions_secret(named) or mentions_secret(keyword_type)
-        self._fields = get_type_hints(named, include_extras=True)
+        self._fields = annotated_fields(named)
         self._keyword_type = keyword_type
         self._codec_with = lru_cache(MAX_CACHED_CODECS)(self._new_codec)
 
@@ -50,15 +51,18 @@ def codec_of_job(what: str, function: Callable[..., Any], signature: inspect.Sig
     fields = payload_fields(what, function, inspect.Signature([*named, keywords.replace(kind=keywords.KEYWORD_ONLY)]))
     keyword_type = fields.pop(keywords.name)
     if getattr(get_origin(keyword_type), "__name__", "") == "Unpack":  # of typing or of typing_extensions
-        fields |= _unpacked_fields(get_args(keyword_type)[0])
+        fields |= _unpacked_fields(what, get_args(keyword_type)[0])
         keyword_type = Any
     checked_type(what, function, {**fields, keywords.name: keyword_type})
     return KeywordsCodec(checked_type(what, function, fields), keyword_type)
 
 
-def _unpacked_fields(typed_dict: Any) -> dict[str, Any]:
+def _unpacked_fields(what: str, typed_dict: Any) -> dict[str, Any]:
     """Returns the fields of a TypedDict, in a form that does not depend on its option ``total``."""
-    fields = get_type_hints(typed_dict, include_extras=True)
+    try:
+        fields = annotated_fields(typed_dict)
+    except NameError as error:
+        raise unreadable_annotations(what, error) from error
     for name in typed_dict.__optional_keys__:
         if get_origin(fields[name]) not in (Required, NotRequired):
             fields[name] = NotRequired[fields[name]]
