@@ -100,6 +100,8 @@ class _RaiseAfterReturn:
         if error is not None:
             # Python would drop an exception from this method. It frees the attributes afterwards.
             self._raising = raising_when_freed(self._thread, error)
+            # A thread that inspects this one may keep this frame, and would put the exception off to any later point.
+            del self
 
 
 def _is_safe(frames: list[FrameType]) -> bool:
