@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
+from testbed.scene import PRODUCT
 from testbed.waiting import PATIENCE, eventually
 
 JOBS = """
@@ -75,7 +76,8 @@ class Releases:
         release = self._folder / "releases" / str(self._newest)
         venv.create(release / "venv", symlinks=True)
         (packages,) = release.glob("venv/lib/*/site-packages")
-        (packages / "outer.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
+        outer = sysconfig.get_path("purelib")
+        (packages / "outer.pth").write_text(f"{PRODUCT}\nimport site; site.addsitedir({outer!r})\n")
         for module in ("library.py", "late.py"):
             (packages / module).write_text(f"RELEASE = {self._newest}\n")
         files = {

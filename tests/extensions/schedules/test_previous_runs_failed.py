@@ -26,7 +26,9 @@ def test_a_schedule_runs_at_its_next_time_after_an_outage(simulated, queue):
         app.schedules.set("sync", app.at_run_time, every=app.PERIOD)
         simulated.consumer("--queue", SCHEDULES, app=APP)
     simulated.consumer("--queue", queue, app=APP)
-    simulated.until(lambda: len(simulated.ns("failed")) >= 3, 4 * app.PERIOD)
+    simulated.until(lambda: simulated.ns("failed"), 2 * app.PERIOD)
+    time.sleep(2 * app.PERIOD + 2)
+    assert len(simulated.ns("failed")) >= 3, "a retry has waited beyond the next time"
     simulated.open_gate()
     simulated.until(lambda: simulated.ns("succeeded"), app.PERIOD + 2)
     assert not simulated.dead(queue)
