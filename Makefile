@@ -76,7 +76,7 @@ check-pins: .venv/.made ## checks that the oldest supported Python can install t
 bench: .venv/.made $(if $(filter defaults everyday jobs celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
 	@$(PYTHON) -m benchmarks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW))
 
-soak: .venv/.made ## runs faults under load [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name] [SEED=n] [DURATION=seconds]; without CASE lists them
+soak: .venv/.made $(if $(filter releases/ releases/values,$(CASE)/$(ROW)),.venv-values/.made) ## runs faults under load [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name] [SEED=n] [DURATION=seconds]; without CASE lists them
 	@$(PYTHON) -m soaks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW)) $(if $(SEED),--seed $(SEED)) $(if $(DURATION),--seconds $(DURATION)) $(if $(FRAMEWORK),--framework $(FRAMEWORK))
 
 docs: .venv/.made ## builds the documentation site into build/site, and fails on any warning
@@ -121,6 +121,13 @@ INSTALL := $(PYTHON) -m testbed.install
 
 .run/newest/.made .run/lowest/.made: .run/%/.made: pyproject.toml .venv/.made
 	@$(PYTHON) -m testbed.environment $* $(@D)
+	@touch $@
+
+# The libraries that build the values of the soak `releases`. No test needs them.
+.venv-values/.made: pyproject.toml constraints.txt | .venv/.made
+	@echo "installing the libraries of the soak's values into .venv-values" >&2
+	@$(PYTHON) -m venv --clear .venv-values
+	@.venv-values/bin/python -m testbed.install values
 	@touch $@
 
 # The systems that benchmarks compare with, in their own environment. `defaults` and `everyday` need them. The others

@@ -6,6 +6,8 @@
   once, in its order and within its limit.
 - ``formats``: this source finishes what 0.6 has stored: a waiting flow, a schedule, a result with its output, and
   jobs with a secret, an order and call details. Then 0.6 does the same for this source, as after a downgrade.
+- ``values``: values of real libraries travel as arguments, results and results of steps on 0.6, 0.7 and this source,
+  which must refuse none that a release has delivered. ``README.md`` has the rules.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
   except for the expected log lines in ``REWORDED`` and ``STATE_WORDS``. Test files that cannot be imported because
   they use private names are counted apart. So are pages whose email settings Django 6.1 itself refuses; Python 3.11
@@ -29,13 +31,15 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import postroom
+from soaks.releases_values import compare_values
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
 RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04", "16a93ed2")
 WITHOUT_LINES = "26e77323"
-ROWS = ("upgrade", "keys", "formats", "programs", *RELEASES)
+VALUE_RELEASES = ("16a93ed2", "d96bc4e4")
+ROWS = ("upgrade", "keys", "formats", "values", "programs", *RELEASES)
 KEYED_APP = "soaks.apps.keyed_deploy"
 KEYED_EVENTS = 150
 """How many events each queue gets from each of the three consumers' releases."""
@@ -110,6 +114,10 @@ def run(short: bool = False, row: str | None = None) -> Result:
             released = _export(RELEASES[-1], here.folder / "old") / "src"
             _hand_over(here, f"{broker}_upgrade", released, PRODUCT, result)
             _hand_over(here, f"{broker}_downgrade", PRODUCT, released, result)
+    if row == "values" or (row is None and not short):
+        with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
+            sources = {release: _export(release, Path(folder, release)) / "src" for release in VALUE_RELEASES}
+            compare_values(sources, result)
     for release in RELEASES:
         if short or row not in (None, "programs", release):
             continue

@@ -203,7 +203,7 @@ def test_the_command_the_doctor_and_the_dashboard_show_the_version(newest_python
 @pytest.mark.medium
 def test_each_extra_for_users_is_tried_and_none_was_removed() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
-    assert set(extras) == {*USES, "dev", "example", "peers", "test"}
+    assert set(extras) == {*USES, "dev", "example", "peers", "test", "values"}
 
 
 @pytest.mark.medium
