@@ -4,7 +4,8 @@ Six kinds of ordinary jobs arrive at random for a minute, far below the machine'
 invitations arrive at once. Every system gets the same calls, and a row runs only the systems that its goals need.
 
 - ``plain``: ``postroom worker`` has no options.
-- ``small``: it has ``--memory 512MB``.
+- ``small``: it has ``--memory 512MB``. That leaves no room for jobs of unknown size, so its goal counts the waits
+  from when each ordinary kind has ended once.
 - ``large``: the application takes 3 s and 200 MB to import, and cannot be forked.
 
 A wait lasts from the call that enqueues an ordinary job to the job's start. The burst lasts from the enqueue of the
@@ -71,7 +72,7 @@ def _compare(result: Result, node: RabbitNode, row: str) -> None:
         result.at_most("plain_p95_to_tuned", ratio_to("dramatiq tuned", "p95_ms"), P95_TO_TUNED)
         result.at_most("plain_burst_to_default", ratio_to("dramatiq", "burst_seconds"), BURST_TO_DEFAULT)
     elif row == "small":
-        result.at_most("small_longest_wait_ms", measured["postroom"]["longest_ms"], LONGEST_WAIT_MS)
+        result.at_most("small_longest_warm_wait_ms", measured["postroom"]["longest_warm_ms"], LONGEST_WAIT_MS)
     else:
         result.at_most("large_memory_to_tuned", ratio_to("dramatiq tuned", "mb"), MEMORY_TO_TUNED)
 
@@ -105,9 +106,23 @@ def _timings(here: Scene) -> Figures:
         "p50_ms": waits[len(waits) // 2],
         "p95_ms": waits[len(waits) * 95 // 100],
         "longest_ms": waits[-1],
+        "longest_warm_ms": _longest_warm_wait(here),
         **{f"longest_{job}_ms": max(_waits(here, job), default=0) for job in ORDINARY},
         "burst_seconds": max(burst.values()) - min(burst.keys()),
     }
+
+
+def _longest_warm_wait(here: Scene) -> float:
+    """Returns the most milliseconds that a call has waited since each ordinary kind has ended once. If one has not
+    ended, the waits count in full."""
+    ends = [_times(here, f"ends-{job}").values() for job in ORDINARY]
+    warm_at = 0.0
+    if all(ends):
+        warm_at = max(min(times) for times in ends)
+    waits = []
+    for job in ORDINARY:
+        waits += [started - max(enqueued, warm_at) for enqueued, started in _times(here, f"starts-{job}").items()]
+    return 1000 * max(waits)
 
 
 def _waits(here: Scene, *jobs: str) -> list[float]:
