@@ -15,7 +15,7 @@ _REASONS: Final[dict[str, str]] = {
     Bottleneck.STARTING: "and gets more as long as that does not slow its jobs down: a fixed concurrency= skips that",
     Bottleneck.SLOWER: "because higher concurrency slowed its jobs down: declare what their service can take"
     " with {limits}, or set concurrency=",
-    Bottleneck.UNPROVEN: "until enough jobs have run to know their memory: a fixed concurrency= skips that",
+    Bottleneck.UNPROVEN: "until enough jobs have ended to know their memory: a fixed concurrency= skips that",
     Bottleneck.THREADS: "its share of what one worker can run: start another, where cores are free",
     Bottleneck.PROCESSES: "each in a process of its own: set processes=, or start another worker",
     Bottleneck.CEILING: "which is its ceiling: raise max_concurrency= on the job, whose default is --max-concurrency",

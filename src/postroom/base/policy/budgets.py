@@ -56,6 +56,8 @@ NEGLIGIBLE_MEMORY: Final = 1_000_000
 """Jobs that need fewer bytes are not charged for them."""
 SMALL_MEMORY: Final = 100_000_000
 """Up to so many bytes, and a tenth of the memory, count as small. A queue's first jobs are charged as much."""
+FIRST_JOB_SECONDS: Final = 60.0
+"""That charge ends after so many seconds, so that first jobs which never end do not shut out other queues."""
 UNPROVEN_MEMORY: Final = 500_000_000
 """The bytes that must be free for each job beyond those that its queue's earlier jobs vouch for."""
 PROOF_SECONDS: Final = 1.0
@@ -227,3 +229,11 @@ def proven_slots(before: float, seconds: float, running: int) -> float:
     A job of ``PROOF_SECONDS`` proves one slot, and a quicker one a part of it, because it may have returned early.
     Jobs that ran one after the other prove no more than ``BASE`` slots."""
     return min(before + min(1.0, seconds / PROOF_SECONDS), max(BASE, 2 * running))
+
+
+def slots_of_small_jobs(proven_seconds: float, observed: int) -> int:
+    """Returns for how many slots the memory of slow jobs counts as known, if they have all been small so far.
+
+    The evidence is the ``proven_seconds`` of the jobs that have succeeded, because a running job may allocate later.
+    The next jobs may be larger, so the slots open gradually: two for each running job that has been ``observed``."""
+    return min(int(proven_seconds / PROOF_SECONDS), 2 * observed)

@@ -200,7 +200,7 @@ def test_many_hanging_queues_do_not_fill_a_small_container_with_what_they_might_
     for kind in KINDS[1:13]:
         simulated.publish(kind, {"waits": 200})
     start(simulated, "--memory", "512MB", "--connections", "100", app=MANY)
-    time.sleep(13)
+    time.sleep(63)  # Their first jobs are charged for a minute.
     assert seconds_until_start(simulated, KINDS[0]) < 0.5
 
 
@@ -371,14 +371,6 @@ def test_a_process_is_charged_the_connections_that_its_pool_keeps(simulated, min
     worker = start(simulated, "unsafe_kind", "--connections", "30", app=MANY)
     time.sleep(6)
     assert len(simulated.children(worker.pid)) == processes
-
-
-@pytest.mark.parametrize(("memory", "running"), [(1_000_000, 8), (200_000_000, 1)])
-def test_running_jobs_that_stay_small_let_more_start_in_a_small_container(simulated, memory, running):
-    simulated.publish(KINDS[0], *[{"waits": 100, "memory": memory}] * 8)
-    start(simulated, "--memory", "512MB", app=MANY)
-    time.sleep(9)
-    assert most_at_once(simulated) == running
 
 
 def test_declared_processes_start_without_pauses_even_if_the_import_is_slow(simulated, monkeypatch):

@@ -288,11 +288,13 @@ class AdaptiveSize(PoolSize):
         for profile in map(self._profile, crashed):
             profile.rule.fall_back(time.monotonic())
             profile.proven_slots = 0.0
-            profile.has_crashed = True
+            profile.proven_seconds = 0.0
         load.update({}, self._profile)
 
     def stop(self) -> None:
         for load in self._loads.values():
+            job_sizes = {name: self._resources.job_size(self._profile(name)) for name in load.slots}
+            self._resources.old_jobs.add(load.executor, load.meter.baseline, job_sizes)
             load.update({}, self._profile)
         self._loads.clear()
         self._cancel_booking()
@@ -365,6 +367,7 @@ class AdaptiveSize(PoolSize):
         self._process_size = max((load.meter.resting_size for load in loads), default=0)
         used_memory = sum(load.meter.used_memory for load in loads)
         self._resources.measure(self, used_memory, kept_connections=sum(sum(load.kept_connections) for load in loads))
+        self._resources.check_memory(self._active.values())
 
     def _revise_terms(self, profiles: list[QueueProfile], now: float) -> None:
         """Refunds all slots, updates what those of these queues cost, and charges them again."""

@@ -9,14 +9,14 @@ from msgspec import Struct
 
 from postroom.base.policy import budgets
 from postroom.base.policy.budgets import Booking, Budget, Claim
-from postroom.base.policy.concurrency import ConcurrencyLimit
+from postroom.base.policy.concurrency import BASE, ConcurrencyLimit
 from postroom.base.policy.report import Bottleneck
 from postroom.base.policy.verdict import FailureKind
 from postroom.core.consumer.queue_state import LONG_EVENT, QueueState
 from postroom.core.executor.protocol import Done, Failed
 
 from .size import Bounds, is_elastic
-from .usage import ASSUMED_CPU, Usage
+from .usage import ASSUMED_CPU, OBSERVATION, Usage
 
 COMPUTING_SHARE: Final = 0.5
 """A job computes if it uses a core for at least this share of its run time."""
@@ -88,18 +88,22 @@ class QueueProfile:
 
         self.has_ended = False
         self.has_connected = False
-        self.has_crashed = False
         self.has_lock_conflicts = queue.declaration.once
         """Whether its jobs cannot overlap on SQLite. One that runs ``once`` holds the lock from start to end."""
         self.observed = 0
-        """How many of its running jobs have run long enough to be evidence."""
+        """How many of its running jobs have run for ``OBSERVATION``."""
         self.was_observed = False
         self.model_memory = 0
         """The bytes that its jobs leave in each process, unless they are few."""
         self.proven_slots = 0.0
+        self.proven_seconds = 0.0
+        """The total run time of the jobs that were observed and have succeeded."""
         self.child_cores = 0.0
         self.memory = 0.0
         self.most_memory = 0.0
+        self.growth = 0.0
+        """This and the two above are decaying maxima of a ``Usage``."""
+        self._freed = 0.0  # by the latest observed job that has ended
         self._longest = 0.0  # the run time of the oldest running job
         self._recent_time = 0.0
         self._finished_at = 0.0
@@ -114,6 +118,11 @@ class QueueProfile:
     def is_measured(self) -> bool:
         """Whether it is known if the jobs compute, or they end too quickly for that to matter."""
         return self.has_ended or self._seconds > 0
+
+    @property
+    def may_allocate_soon(self) -> bool:
+        """Whether no job has ended, and none has run so long that it may never end."""
+        return not self.has_ended and self._longest < budgets.FIRST_JOB_SECONDS
 
     @property
     def may_use_reserve(self) -> bool:
@@ -135,7 +144,7 @@ class QueueProfile:
         self._longest = usage.longest
         self.observed = usage.observed
         self.was_observed |= usage.observed > 0
-        self.rule.tick(now, time.time(), usage.running)
+        self.rule.tick(now, time.time(), self._demand(usage))
         # Short jobs do not wait here, because they are sent ahead.
         if (usage.seconds and self.queue.waiting) or self._ended_since_measured >= BACKLOG_RATE * interval:
             self._backlog_at = now
@@ -145,11 +154,24 @@ class QueueProfile:
         if usage.running:
             self.memory = max(usage.memory, self.memory * kept**0.2)
             self.most_memory = max(usage.most_memory, self.most_memory * kept**0.2)
+            self.growth = max(usage.growth, self.growth * kept**0.2)
+        if usage.freed is not None:
+            # Two jobs in a row must agree, because a neighbour may have freed its memory at the same moment.
+            self.memory = max(self.memory, min(usage.freed, self._freed))
+            self._freed = usage.freed
         if usage.seconds:
             self._elapsed = self._elapsed * kept + usage.elapsed
             self._seconds = self._seconds * kept + usage.seconds
             self._cpu_seconds = self._cpu_seconds * kept + usage.cpu_seconds
             self._child_cpu_seconds = self._child_cpu_seconds * kept + usage.child_cpu_seconds
+
+    def _demand(self, usage: Usage) -> int:
+        """Returns how many jobs the rule counts as running. While unknown memory keeps the queue full, its limit may
+        double, as it would in a larger worker. So the queue can catch up afterwards."""
+        capacity = self.queue.capacity
+        if capacity.bottleneck is Bottleneck.UNPROVEN and usage.running >= capacity.slots:
+            return max(usage.running, 2 * BASE - 1)
+        return usage.running
 
     def finished(self, outcome: Done | Failed) -> None:
         """Counts the outcome of jobs. One that says nothing about their work, such as an expiry, only takes time."""
@@ -165,6 +187,8 @@ class QueueProfile:
         self.has_ended = True
         self._ended_since_measured += jobs
         self.proven_slots = budgets.proven_slots(self.proven_slots, outcome.seconds, self.held)
+        if succeeded and outcome.seconds / jobs >= OBSERVATION:
+            self.proven_seconds += outcome.seconds
         if self.adapts:
             if self.held >= self.rule.slots(now):
                 self.rule.filled()

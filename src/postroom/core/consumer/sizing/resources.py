@@ -4,6 +4,7 @@ import logging
 import math
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import Final
 
 from postroom.base.databases.connections import DatabaseKind
@@ -16,6 +17,7 @@ from postroom.base.system import container
 from postroom.core.consumer.executor_process import ExecutorProcess
 from postroom.core.executor.protocol import ConnectionCount, CountConnections
 
+from .old_jobs import OldJobs
 from .profile import Charge, Company, QueueProfile
 from .usage import OBSERVATION
 
@@ -23,6 +25,8 @@ log = logging.getLogger("postroom")
 
 MEMORY_WINDOW: Final = 1.0
 """The lowest measurement of so many seconds counts, because what is used and what is free are not read together."""
+WARNING_INTERVAL: Final = 60.0
+"""The least seconds between two warnings that jobs exceed the memory budget."""
 FULL_COUNT_INTERVAL: Final = 0.5
 """Seconds between two questions to the database while its connections hold a queue back."""
 COUNT_INTERVAL: Final = 5.0
@@ -40,6 +44,7 @@ class Resources:
         self.max_concurrency = flags.max_concurrency
         self.available_memory = math.inf
         self._memory = Budget(Bottleneck.MEMORY)
+        self.old_jobs = OldJobs(self._memory)
         self._unproven = Budget(Bottleneck.UNPROVEN)
         self._connections = Budget(Bottleneck.CONNECTIONS)
         self._files = Budget(Bottleneck.OPEN_FILES)
@@ -56,6 +61,7 @@ class Resources:
         self._counter: ExecutorProcess | None = None  # the executor that is asking the server
         self._counted_at = -math.inf
         self._is_logged = False
+        self._warned_at = -math.inf
 
     def use_database(self, database: DatabaseKind) -> None:
         """Sets the budget for the connections to the application's database."""
@@ -116,16 +122,15 @@ class Resources:
             charges.append(Charge(self._files, 1))
         if self._capacity == math.inf:
             return charges
-        memory = profile.memory
-        if not (profile.has_ended or profile.was_observed):
+        memory = self.job_size(profile)
+        if profile.may_allocate_soon:
             memory = max(memory, self.small_memory)
         if memory >= budgets.NEGLIGIBLE_MEMORY:
-            # However large a job is, it can run when no other does.
-            charges.append(Charge(self._memory, min(memory, self._memory_for_growth)))
+            charges.append(Charge(self._memory, memory))
         if profile.adapts:
             proven = int(profile.proven_slots)
-            if profile.memory < self.small_memory and not profile.has_crashed:
-                proven = max(proven, 2 * profile.observed)
+            if profile.growth < self.small_memory:
+                proven = max(proven, budgets.slots_of_small_jobs(profile.proven_seconds, profile.observed))
             charges.append(Charge(self._unproven, 1, exempt=1 + proven))
         return charges
 
@@ -143,6 +148,13 @@ class Resources:
 
     # Memory
 
+    def job_size(self, profile: QueueProfile) -> float:
+        """Returns the bytes that a job of the queue has been seen to need, if need be before the latest reload."""
+        memory = profile.memory
+        if not profile.has_ended:
+            memory = max(memory, self.old_jobs.job_sizes.get(profile.queue.name, 0.0))
+        return min(memory, self._memory_for_growth)  # However large a job is, it can run when no other does.
+
     @property
     def small_memory(self) -> float:
         return min(budgets.SMALL_MEMORY, self._capacity / 10)
@@ -158,6 +170,7 @@ class Resources:
         self._measure_capacity(time.monotonic())
 
     def _measure_capacity(self, now: float) -> None:
+        self._used_memory[self.old_jobs] = self.old_jobs.measure()
         available = container.available_memory(limit=self._flags.memory)
         if available is None:
             return
@@ -170,9 +183,35 @@ class Resources:
         unproven = max(0.0, self._memory_for_growth - self._memory.used) // budgets.UNPROVEN_MEMORY
         self._unproven.limits = Limits(unproven, unproven, unproven, unproven)
 
+    def check_memory(self, profiles: Iterable[QueueProfile]) -> None:
+        """Warns if the running jobs use more than the budget with its reserve, and names the largest queue."""
+        used = sum(self._used_memory.values())
+        budget = (used + self.available_memory) * budgets.MEMORY_SHARES.urgent
+        now = time.monotonic()
+        if used <= max(budget, budgets.MIN_MEMORY) or now - self._warned_at < WARNING_INTERVAL:
+            return
+        largest = max(profiles, key=lambda profile: profile.held * profile.memory, default=None)
+        if largest is None or largest.held * largest.memory < budgets.MIN_MEMORY:
+            return  # The memory is in another pool, which gives the warning.
+        self._warned_at = now
+        advice = "give the worker more memory, or correct it with --memory"
+        if largest.held > 1 and largest.adapts:
+            advice = f"set max_concurrency= for that queue, {advice}"
+        elif largest.held > 1:
+            advice = f"lower concurrency= or processes= for that queue, {advice}"
+        log.warning(
+            "jobs exceed the memory budget: they use %.0f MB and leave %.0f MB free, probably due to %s of %s: %s",
+            used / 1e6,
+            max(0, self.available_memory) / 1e6,
+            counted(largest.held, "job"),
+            largest.queue.name,
+            advice,
+        )
+
     def forget(self, pool: object) -> None:
         self._used_memory.pop(pool, None)
         self._kept_connections.pop(pool, None)
+        self._measure_capacity(time.monotonic())
 
     # Connections
 

@@ -15,7 +15,7 @@ from postroom.core.consumer.workload import Busy
 MAX_SAMPLES: Final = 8
 """How many threads of a queue are measured at a time. They stand for the others."""
 OBSERVATION: Final = 2.0
-"""The run time after which a job is evidence of what it needs. Its executor has reported its database use by then."""
+"""The run time after which a job has been measured several times, and its executor has reported its database use."""
 ASSUMED_CPU: Final = 0.1
 """The share of a core that a plain job is assumed to use until it is measured, or if it cannot be."""
 SATURATED: Final = 0.8
@@ -48,6 +48,10 @@ class Usage(Struct):
     """The bytes of one event, if all events in its executor need the same."""
     most_memory: float = 0.0
     """The bytes of one event, if those of other queues need none."""
+    growth: float = 0.0
+    """The bytes of one event, if no other event in its executor needs any yet."""
+    freed: float | None = None
+    """The bytes that an event has given back at its end, or None if no observed one has ended."""
 
 
 class _Sample(Struct):
@@ -77,15 +81,21 @@ class UsageMeter:
         self._peak = process_usage.peak_resident(executor.pid) or 0
         self._baselines: dict[str, int] = {}  # the executor's smallest size since before each queue began to run
         self._kept: dict[str, range] = {}  # the sizes between which it has grown during a queue's finished events
+        self._observed: set[tuple[str, int, float]] = set()  # the queue, slot and start of each observed event
 
     def kept_by(self, queue: str) -> int:
         """Returns the bytes that the queue's events have left in the executor, such as a model."""
         return len(self._kept.get(queue, ()))
 
     @property
+    def baseline(self) -> int:
+        """The executor's size without its running events."""
+        return min(self._baselines.values(), default=self.size)
+
+    @property
     def resting_size(self) -> int:
         """The executor's size without its running events, and without the most that one queue has left there."""
-        return min(self._baselines.values(), default=self.size) - max(map(len, self._kept.values()), default=0)
+        return self.baseline - max(map(len, self._kept.values()), default=0)
 
     def measure(self, usages: defaultdict[str, Usage], small: set[str]) -> None:
         """Adds what this executor's events have used to the ``usages`` of their queues. The finished events of the
@@ -108,7 +118,9 @@ class UsageMeter:
                 if not usages[name].observed and not child_memory[name]:
                     del running[name]
                     self._baselines.pop(name, None)
+        previous_size = self.size
         self._add_memory(running, child_memory, usages)
+        self._add_freed(running, max(0, previous_size - self.size), usages)
 
     def _sample(self, running: dict[str, list[Busy]], interval: float) -> tuple[list[_Sample], dict[str, float]]:
         """Returns a sample of each measured thread that ran the same queue at the previous measurement, and the most
@@ -190,11 +202,23 @@ class UsageMeter:
         if self.size < previous_size:
             self._kept = {name: range(kept.start, min(kept.stop, self.size)) for name, kept in self._kept.items()}
         self._baselines = {name: min(self._baselines.get(name, previous_size), self.size) for name in running}
-        self.used_memory = self.size - min(self._baselines.values(), default=self.size)
+        self.used_memory = self.size - self.baseline
         total = sum(map(len, running.values()))
         for name, events in running.items():
             usage = usages[name]
             growth = max(0, largest - self._baselines[name])
             usage.memory = max(usage.memory, growth / total + child_memory[name])
             usage.most_memory = max(usage.most_memory, growth / len(events) + child_memory[name])
+            usage.growth = max(usage.growth, growth + child_memory[name])
             self.used_memory += child_memory[name] * len(events)
+
+    def _add_freed(self, running: dict[str, list[Busy]], freed: int, usages: defaultdict[str, Usage]) -> None:
+        """Divides what the executor has shrunk by among the observed events that have ended. Unlike an average over
+        the running events, this is not lowered by those that have yet to allocate their memory."""
+        observed = set()
+        for name, events in running.items():
+            observed |= {(name, busy.slot, busy.since) for busy in events if busy.seconds >= OBSERVATION}
+        ended = self._observed - observed
+        self._observed = observed
+        for name, _, _ in ended:
+            usages[name].freed = max(usages[name].freed or 0.0, freed / len(ended))
