@@ -6,6 +6,7 @@ from functools import partial
 from django.test.runner import DiscoverRunner
 
 from .room import open_room
+from .setup_room import open_setup_room
 
 __all__ = ["EagerRunner"]
 
@@ -17,7 +18,8 @@ class _EagerSuite(unittest.TestSuite):
         for test in self:
             # A TestCase calls ``run`` after it has begun its transaction, which the test's queues must know.
             vars(test)["run"] = partial(_run_eagerly, test)
-        return super().run(result, debug)
+        with open_setup_room(eager=True):
+            return super().run(result, debug)
 
 
 def _run_eagerly(test: unittest.TestCase | unittest.TestSuite, result: unittest.TestResult) -> object:

@@ -1,6 +1,7 @@
 """For ``unittest.TestCase`` and Django's."""
 
 import unittest
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.system.windows import IS_WINDOWS, refuse_windows
@@ -24,6 +25,16 @@ class PostroomMixin:
     """
 
     eager: bool | None = None
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Gives the class's setup and teardown queues in memory. Overriding these methods would not suffice, because
+        subclasses often call ``super()`` late or never."""
+        super().__init_subclass__(**options)
+        if IS_WINDOWS:
+            return
+        for name in ("setUpClass", "tearDownClass", "doClassCleanups"):
+            if hasattr(cls, name):
+                _run_in_setup_room(cls, name)
 
     if not TYPE_CHECKING:  # a type checker would accept every name
 
@@ -64,6 +75,21 @@ class PostroomMixin:
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
         return await _room().adrain(raises, timeouts=timeouts)
+
+
+def _run_in_setup_room(owner: Any, name: str) -> None:
+    """Wraps a class method. An inherited one is looked up at each call, because a subclass may add base classes."""
+    own_method = vars(owner).get(name)
+
+    @wraps(getattr(owner, name))
+    def wrapper(cls: Any, *arguments: Any, **options: Any) -> Any:
+        from .setup_room import open_setup_room
+
+        method = getattr(super(owner, cls), name) if own_method is None else own_method.__get__(None, cls)
+        with open_setup_room(eager=cls.eager if isinstance(cls.eager, bool) else None):
+            return method(*arguments, **options)
+
+    setattr(owner, name, classmethod(wrapper))
 
 
 def _room() -> "Room":

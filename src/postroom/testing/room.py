@@ -36,7 +36,7 @@ from .drain import Drain
 from .drained import Drained
 from .fault_mode import Faults
 from .faulty_drain import FaultyDrain
-from .transaction import TestTransaction
+from .transaction import ClassTransaction, TestTransaction
 from .workers import InlineWorkers
 
 P = TypeVar("P")
@@ -66,18 +66,19 @@ class PostroomFixture:
     """The type of the pytest fixture ``postroom``, as in ``def test_invite(postroom: PostroomFixture)``. It has the
     methods of ``PostroomMixin``. Its queues are empty at the start of a test, and deleted at its end."""
 
-    def __init__(self, broker: MemoryBroker) -> None:
+    def __init__(self, broker: MemoryBroker, transaction: TestTransaction | ClassTransaction) -> None:
         self._broker = broker
         self._published: list[tuple[str, str, bytes]] = []
         self._live: list[LiveEvent] = []
         self._outcomes: list[Outcome] = []
         self._revoked: list[str] = []
-        self._transaction = TestTransaction()
+        self._transaction = transaction
         self.commits = Commits(self._commit)
         self._workers = InlineWorkers(
             drain=partial(self.drain, raises=False), drain_eagerly=self._drain_eagerly, commit=self._commit_eagerly
         )
         self._pid = os.getpid()
+        broker.asked, broker.published = self.answer, self.record
 
     @property
     def eager(self) -> bool:
@@ -212,6 +213,14 @@ class PostroomFixture:
                 (queue, name_of(each.headers), each.body) for each in messages if RUNNER not in each.headers
             ]
 
+    def _close(self) -> None:
+        try:
+            self.commits.end()
+        finally:
+            self._transaction.close()
+            del self._broker.asked, self._broker.published
+            self._broker.reset()
+
     def _commit(self) -> None:
         self._transaction.commit()
         self.commits.publish()
@@ -241,6 +250,10 @@ class _Runtime(Runtime):
 _room: Room | None = None
 
 
+def is_room_open() -> bool:
+    return _room is not None
+
+
 def current_room() -> Room:
     """Returns the queues of the current test. Raises PostroomError if it has none."""
     if _room is None:
@@ -264,23 +277,17 @@ def open_room() -> Iterator[Room]:
     # In the environment, so that neither a command of the test's nor a child can reach the real one by mistake.
     before = os.environ.get(VARIABLE)
     _set_broker(URL)
-    _room = Room(broker)
-    broker.asked, broker.published = _room.answer, _room.record
+    _room = room = Room(broker, TestTransaction())
     # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
     real = current()
     swap(_Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.commits, _room._workers))
     try:
-        try:
-            yield _room
-        finally:
-            _room.commits.end()
+        yield room
     finally:
-        _room._transaction.close()
         _room = None
-        del broker.asked, broker.published
         swap(real)
         _set_broker(before)
-        broker.reset()
+        room._close()
 
 
 def set_eager(is_eager: bool) -> None:

@@ -2,14 +2,17 @@
 
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial, update_wrapper
 from importlib import import_module
+from traceback import format_exc
 from typing import Any
 
 from postroom.errors import PostroomError
 
 from .application import django_is_used
 from .commit_hooks import run_committed_jobs
+from .warning import warn
 
 log = logging.getLogger("postroom")
 
@@ -21,21 +24,21 @@ class TestTransaction:
 
     def __init__(self) -> None:
         self._connections = _in_transaction()
+        self._patches = ExitStack()
         self._depths: dict[str, int] = {}
         self._done: dict[str, int] = {}
         for alias, connection in self._connections:
             self._depths[alias] = len(connection.savepoint_ids)
             self._done[alias] = len(connection.run_on_commit)
-            connection.on_commit = partial(_register_tracked, connection)
+            _replace_on_commit(connection, _register_tracked, self._patches)
             if any(_publishes(callback) for _, callback, _ in connection.run_on_commit):
                 # From setUpTestData. The end of the test rolls this back.
                 with connection.cursor() as cursor:
                     cursor.execute("DELETE FROM postroom_outbox")
 
     def close(self) -> None:
-        """Gives the connections their own ``on_commit`` back."""
-        for _, connection in self._connections:
-            vars(connection).pop("on_commit", None)
+        """Gives the connections their previous ``on_commit`` back."""
+        self._patches.close()
 
     def commit(self) -> None:
         """Runs the on-commit callbacks, unless the test is inside another ``atomic()``. As on a real commit, the
@@ -76,12 +79,53 @@ class TestTransaction:
                 log.exception("a callback of on_commit(robust=True) failed")
 
 
+class ClassTransaction:
+    """The transactions that a TestCase begins for ``setUpTestData``, after this object was created. It runs only the
+    callbacks that were registered through it, because the others belong to another room."""
+
+    def __init__(self) -> None:
+        self._patches = ExitStack()
+        for connection in _connections():
+            _replace_on_commit(connection, self._register, self._patches)
+
+    def close(self) -> None:
+        self._patches.close()
+
+    def commit(self) -> None:
+        """Runs this thread's on-commit callbacks, unless it is inside another ``atomic()``. Their exceptions are
+        warnings, because up to release 0.7 they did not run."""
+        for _, connection in _in_transaction():
+            if connection.needs_rollback or not connection.atomic_blocks[-1]._from_testcase:
+                continue
+            while (callback := self._pop_callback(connection)) is not None:
+                try:
+                    callback()
+                except Exception:  # noqa: BLE001
+                    warn(f"An on_commit callback of a test class failed:\n{format_exc()}")
+
+    commit_on_this_thread = commit
+
+    def _register(self, connection: Any, func: Any, robust: bool = False) -> None:
+        if connection.atomic_blocks and connection.atomic_blocks[0]._from_testcase:
+            _register_tracked(connection, func, robust, owner=self)
+        else:
+            type(connection).on_commit(connection, func, robust)
+
+    def _pop_callback(self, connection: Any) -> Callable[[], object] | None:
+        for index, (_, callback, _) in enumerate(connection.run_on_commit):
+            if isinstance(callback, _TrackedCallback) and callback.owner is self and not callback.has_run:
+                del connection.run_on_commit[index]
+                return callback
+        return None
+
+
 class _TrackedCallback:
     """An on-commit callback that knows whether it has run. ``captureOnCommitCallbacks`` runs callbacks without
     removing them, so ``commit`` would run them again. For a test's assertions, it behaves like the callback."""
 
-    def __init__(self, callback: Callable[[], object]) -> None:
+    def __init__(self, callback: Callable[[], object], owner: ClassTransaction | None) -> None:
         update_wrapper(self, callback)
+        self.owner = owner
         self._callback = callback
         self.has_run = False
 
@@ -99,8 +143,19 @@ class _TrackedCallback:
         return hash(self._callback)
 
 
-def _register_tracked(connection: Any, func: Any, robust: bool = False) -> None:
-    type(connection).on_commit(connection, _TrackedCallback(func) if callable(func) else func, robust)
+def _replace_on_commit(connection: Any, register: Callable[..., None], patches: ExitStack) -> None:
+    """Replaces the connection's method until ``patches`` is closed."""
+    if "on_commit" in vars(connection):
+        patches.callback(setattr, connection, "on_commit", connection.on_commit)
+    else:
+        patches.callback(vars(connection).pop, "on_commit", None)
+    connection.on_commit = partial(register, connection)
+
+
+def _register_tracked(
+    connection: Any, func: Any, robust: bool = False, *, owner: ClassTransaction | None = None
+) -> None:
+    type(connection).on_commit(connection, _TrackedCallback(func, owner) if callable(func) else func, robust)
     if not _publishes(func):  # That enqueue has not ended yet.
         run_committed_jobs()
 
@@ -111,7 +166,10 @@ def _publishes(callback: Any) -> bool:
 
 
 def _in_transaction() -> list[tuple[str, Any]]:
+    return [(each.alias, each) for each in _connections() if each.in_atomic_block]
+
+
+def _connections() -> list[Any]:
     if not django_is_used():
         return []
-    connections = import_module("django.db").connections
-    return [(each.alias, each) for each in connections.all(initialized_only=True) if each.in_atomic_block]
+    return list(import_module("django.db").connections.all(initialized_only=True))

@@ -211,7 +211,7 @@ class Consumer:
         if not self._broker.other_processes:
             raise SettingsError(
                 f"{self._broker.url} lives in one process, so nothing enqueued elsewhere would arrive here: "
-                "use sqlite:///…, postgresql://… or amqp://…, or --in-process"
+                "use sqlite:///…, postgresql://… or amqp://…, or --in-process. In a test, call drain() instead"
             )
         self._options = options
         self._executors = executors

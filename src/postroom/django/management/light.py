@@ -15,6 +15,7 @@ from postroom.base.settings import DJANGO
 from postroom.base.system.child_processes import PYTHONPATH_BEFORE, python
 from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.django import manage
+from postroom.django.running_tests import is_running_tests
 
 
 def become_consumer_early() -> None:
@@ -35,11 +36,16 @@ def become_consumer_early() -> None:
 def become(verb: str, words: Sequence[str]) -> NoReturn:
     """Replaces this process by ``postroom VERB``, with the same environment, module path and flags of the
     interpreter. In the processes that it starts, which run ``manage.py`` again only to set up Django, raises
-    SystemExit instead. Raises CommandError on Windows."""
+    SystemExit instead. Raises CommandError on Windows, and in a test."""
     if IS_WINDOWS:
         raise CommandError(NEEDS_WSL)
     if manage.repeats:
         raise SystemExit
+    if is_running_tests():
+        raise CommandError(
+            f"a test cannot call `postroom {verb}`, which would replace its process and use the real database: "
+            "run the test's jobs with drain() of PostroomMixin or of the fixture postroom"
+        )
     manage.remember()
     # -P: the current folder is in PYTHONPATH if it belongs there.
     command = python("-P", "-m", "postroom", verb, "--app", DJANGO, *words)

@@ -32,6 +32,7 @@ def becoming(monkeypatch: pytest.MonkeyPatch) -> Callable[..., argparse.Namespac
         raise Became(program, command)
 
     monkeypatch.setattr(os, "execv", execv)
+    monkeypatch.setattr("postroom.django.management.light.is_running_tests", lambda: False)
     monkeypatch.setenv("PYTHONPATH", "")
     monkeypatch.setenv(PYTHONPATH_BEFORE, "")  # so that it is restored
     monkeypatch.delenv(PYTHONPATH_BEFORE)
@@ -70,6 +71,12 @@ def test_every_option_reaches_the_consumer(
     add_common_arguments(parser)
     process_queue.add_arguments(parser)
     assert becoming(*command, *words) == parser.parse_args(["--app", "django", *words])
+
+
+def test_a_worker_does_not_replace_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "execv")
+    with pytest.raises(CommandError, match=r"drain\(\)"):
+        call_command("postroom", "worker", "--until-empty")
 
 
 def test_it_can_be_called_with_keywords(becoming: Callable[..., argparse.Namespace]) -> None:
