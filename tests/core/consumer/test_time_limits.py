@@ -247,3 +247,33 @@ def test_events_that_hang_without_the_gil_are_blamed_at_once(simulated):
     in_one_process(simulated, "--kill-after", "1")
     simulated.until(lambda: len(simulated.dead("first")) == 2)
     assert sorted(simulated.ns("begin")) == [1, 2]
+
+
+@under_worker
+def test_a_kill_does_not_wait_for_the_jobs_on_a_blocked_loop(simulated):
+    simulated.publish("tasks", {"do": "gate", "n": "neighbour"})
+    simulated.consumer("tasks", "--kill-after", "1")
+    simulated.until(lambda: simulated.ns("begin"))
+    simulated.publish("tasks", {"do": "sleep", "n": "blocks"}, headers={h.TIMEOUT: 0.5})
+    simulated.until(lambda: "blocks" in simulated.ns("begin"))
+    blocked = simulated.effects("begin")[-1]
+    simulated.open_gate()
+    simulated.until(lambda: not simulated.alive(blocked["pid"]))
+    assert time.monotonic() - blocked["at"] < 2.5
+    simulated.until(lambda: simulated.ns() == ["neighbour"])
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("neighbour", "overdue"), [("first", "tasks"), ("tasks", "first")])
+@under_worker
+def test_a_kill_waits_for_a_thread_beside_a_blocked_loop_and_for_a_loop_that_runs(simulated, neighbour, overdue):
+    simulated.publish(neighbour, {"do": "gate", "n": "neighbour"})
+    simulated.consumer("first", "tasks", "--processes", "1", "--threads", "2", "--kill-after", "1")
+    simulated.until(lambda: simulated.ns("begin"))
+    simulated.publish(overdue, {"do": "swallow"}, headers={h.TIMEOUT: 0.5})
+    simulated.until(lambda: "is not killed before these have ended" in simulated.log())
+    time.sleep(5)
+    simulated.open_gate()
+    simulated.until(lambda: not simulated.alive(simulated.effects("begin")[0]["pid"]))
+    assert simulated.ns() == ["neighbour"]
+    assert simulated.ns("begin").count("neighbour") == 1

@@ -2,8 +2,8 @@
 
 At half of its limit, an event's stack is logged. At the limit, or when the event is cancelled, an exception is
 raised in the handler. At the hard limit the executor gets no new events, and is killed when its other events have
-ended. If the connection is lost, the executor of an ordered or limited event is killed before another consumer can
-get the event's key.
+ended or cannot run. If the connection is lost, the executor of an ordered or limited event is killed before another
+consumer can get the event's key.
 """
 
 import logging
@@ -16,6 +16,7 @@ from typing import Final
 from postroom.brokers.session import InHandLimit
 from postroom.core.executor.protocol import QueueDeclaration
 
+from .blocked_loop import MAX_BLOCKED
 from .choice import in_short
 from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent, InFlightState
@@ -139,7 +140,8 @@ class TimeLimits:
         overdue too. Meanwhile ``enforce`` keeps interrupting the overdue ones.
 
         The kill does not wait in an executor that no longer answers, for example because an overdue event holds the
-        GIL. If an overdue event has a hard limit of its own, the kill waits only for events that cannot run again."""
+        GIL. Nor does it wait for async events once their loop has been blocked for ``kill_after``. If an overdue
+        event has a hard limit of its own, the kill waits only for events that cannot run again."""
         workload = executor.workload
         newly_overdue = [busy for busy in over if busy.event not in workload.overdue]
         workload.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
@@ -149,6 +151,8 @@ class TimeLimits:
         neighbours = [slot[0] for slot in workload.running() if workload.overdue.isdisjoint(slot)]
         is_strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
         spared = [event for event in neighbours if event.is_start_recorded or not is_strict]
+        if workload.loop_lag >= max(self._kill_after, MAX_BLOCKED):
+            spared = [event for event in spared if not workload.is_async(event)]
         if spared and executor.stacks.probe() < MAX_SILENT_CHECKS:
             for busy in newly_overdue:
                 text = "%s is over its hard limit, but executor %d is not killed before these have ended: %s"
