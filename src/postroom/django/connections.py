@@ -276,8 +276,7 @@ class _EventThread:
         assert self._taken is not None
         (thread, use), calls = self._taken, self._calls
         self._taken, self._calls = None, []
-        cleaned = thread.submit(lambda: use.result().end(succeeded))
-        thread.is_reserved = False
+        cleaned = thread.release(lambda: use.result().end(succeeded))
         if all(call.done() for call, _ in calls):
             _idle.append(thread)  # at once, or the next event would start another thread with another connection
         else:

@@ -71,7 +71,11 @@ def test_a_timeout_interrupts_blocked_jobs(stage: Stage, queue: str, ways: list[
     stage.publish(queue, *ways)
     consumer = stage.consumer("--queue", queue, app=APP)
     assert_interrupted(stage, ways, "TimeLimitReached")
-    assert len({effect["pid"] for effect in stage.effects("seen")}) == 1
+    # An interrupted main thread is replaced together with its process.
+    if queue != "blocked_alone":
+        assert len({effect["pid"] for effect in stage.effects("seen")}) == 1
+    assert "is killed" not in stage.log()
+    assert "hard time limit" not in stage.log()
     assert stage.stop(consumer) == 0
 
 

@@ -47,6 +47,19 @@ def _collect(_: list[None]) -> None:
 _collector: Final = ServiceThread("postroom-collector", _collect, lambda: None, idle=COLLECTION_DELAY)
 
 
+class _ThreadState(threading.local):
+    was_interrupted = False
+
+
+_this_thread: Final = _ThreadState()
+
+
+def note_interruption() -> None:
+    """Has the calling thread of a ``ShrinkingThreadPool`` end after its call, or after the pool's reservation. An
+    interruption may have broken its thread-local state."""
+    _this_thread.was_interrupted = True
+
+
 class ShrinkingThreadPool(Executor):
     """Runs an event loop's calls like a ``ThreadPoolExecutor``, but its idle threads end unless ``is_reserved`` is
     set. If the system refuses a thread, the call waits for one."""
@@ -56,7 +69,8 @@ class ShrinkingThreadPool(Executor):
         self._name = name
         self._max_threads = max_threads
         self._lock = threading.Lock()
-        self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._calls: deque[tuple[Future[Any], Callable[[], Any], bool]] = deque()
+        """Each call has its future, its function, and whether the thread is still reserved after it."""
         self._threads: set[threading.Thread] = set()
         self._idle: list[threading.Condition] = []
         """What each idle thread waits on. The latest is woken first, so that a trickle of calls keeps only one."""
@@ -68,7 +82,16 @@ class ShrinkingThreadPool(Executor):
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._calls.append((future, partial(function, *args, **kwargs)))
+            self._calls.append((future, partial(function, *args, **kwargs), self.is_reserved))
+        self._provide_thread()
+        return future
+
+    def release(self, clean_up: Callable[[], None]) -> Future[None]:
+        """Ends the reservation with one last call on the reserved thread."""
+        future: Future[None] = Future()
+        with self._lock:
+            self.is_reserved = False
+            self._calls.append((future, clean_up, False))
         self._provide_thread()
         return future
 
@@ -80,7 +103,7 @@ class ShrinkingThreadPool(Executor):
             while self._idle:
                 self._idle.pop().notify()
         if cancel_futures:
-            for future, _ in calls:
+            for future, _, _ in calls:
                 future.cancel()
         if wait:
             for thread in threads:
@@ -99,14 +122,18 @@ class ShrinkingThreadPool(Executor):
                 return
             if self._idle:
                 self._idle.pop().notify()
-            elif len(self._threads) < self._max_threads:
-                thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-                try:
-                    thread.start()
-                except RuntimeError:
-                    asyncio.get_running_loop().call_later(START_RETRY_INTERVAL, self._provide_thread)
-                else:
-                    self._threads.add(thread)
+            elif len(self._threads) < self._max_threads and not self._start_thread():
+                asyncio.get_running_loop().call_later(START_RETRY_INTERVAL, self._provide_thread)
+
+    def _start_thread(self) -> bool:
+        """Adds a thread, and returns False if the system refuses it. The caller holds the lock."""
+        thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            return False
+        self._threads.add(thread)
+        return True
 
     def _run(self) -> None:
         wake_up = threading.Condition(self._lock)
@@ -116,7 +143,7 @@ class ShrinkingThreadPool(Executor):
             free_thread_locals_soon()
 
     def _run_next(self, wake_up: threading.Condition) -> bool:
-        """Waits for a call and runs it. Returns False if the thread has left the pool instead."""
+        """Waits for a call and runs it. Returns False if the thread has left the pool."""
         with self._lock:
             has_expired = False
             while not self._calls:
@@ -128,7 +155,19 @@ class ShrinkingThreadPool(Executor):
                 if wake_up in self._idle:
                     self._idle.remove(wake_up)
                     has_expired = not self.is_reserved and not has_children()
-            future, call = self._calls.popleft()
+            future, call, stays_reserved = self._calls.popleft()
         if future.set_running_or_notify_cancel():
             into(future, call)
+        if _this_thread.was_interrupted and not stays_reserved and not has_children():
+            return not self._leave()
         return True
+
+    def _leave(self) -> bool:
+        """Removes the calling thread from the pool. Returns False if the waiting calls can get no other thread."""
+        with self._lock:
+            if self._is_shut_down:  # ``shutdown`` would not wait for a new thread.
+                return False
+            if self._calls and not self._start_thread():
+                return False
+            self._threads.remove(threading.current_thread())
+            return True

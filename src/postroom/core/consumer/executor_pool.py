@@ -20,6 +20,7 @@ from postroom.core.executor.protocol import (
     GaveBack,
     Logged,
     NeedsOwnProcess,
+    NeedsReplacement,
     Progressed,
     QueueDeclaration,
     Ready,
@@ -288,6 +289,11 @@ class ExecutorPool:
             case NeedsOwnProcess(name):
                 self._separation.isolate(executor, name, self._size)
                 self.replace_now(executor)  # It accepts no more events.
+            case NeedsReplacement() if executor.is_quarantine:
+                executor.end()
+            case NeedsReplacement():
+                log.info("executor %d is replaced, because a job was interrupted in it", executor.pid)
+                self.replace_now(executor)
             case DebuggerStarted():
                 executor.workload.is_debugged = True
                 executor.end()  # The next check starts its successor.

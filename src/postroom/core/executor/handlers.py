@@ -32,6 +32,7 @@ from .protocol import (
     Interrupted,
     LogFailure,
     NeedsOwnProcess,
+    NeedsReplacement,
     OutboxesDrained,
     Progressed,
     Recall,
@@ -101,7 +102,9 @@ class Handlers:
                 self._async_slots = self._async_slots or async_handlers.Slots(scoreboard, loop)
                 self._queues[runner.name] = async_handlers.HandlerTasks(report, self._async_slots, loop)
             else:
-                self._queues[runner.name] = QueueThreads(report, self._pool, thread, self._after_event)
+                self._queues[runner.name] = QueueThreads(
+                    report, self._pool, thread, self._after_event, self._request_replacement
+                )
 
     def start(self) -> None:
         _start_thread("postroom-report", self._report)
@@ -202,6 +205,14 @@ class Handlers:
 
     def _give_back_unstarted(self) -> None:
         self._send(GaveBack([place for queue in self._queues.values() for place in queue.recall()]))
+
+    def _request_replacement(self) -> None:
+        """Asks the consumer for another executor, and gives back all events that have not started."""
+        with self._intake:
+            if self._accepts_events:
+                self._accepts_events = False
+                self._send(NeedsReplacement())
+            self._give_back_unstarted()
 
     def _claim_process(self, queue: str) -> bool:
         """Returns whether the running event of this queue may change the whole process. Unless the consumer has

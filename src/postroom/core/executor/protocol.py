@@ -47,7 +47,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 27
+PROTOCOL = 28
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -224,6 +224,10 @@ class NeedsOwnProcess(Struct, tag=33, array_like=True):
     """Up: a handler of this queue changes the working directory. The executor gives back all further events."""
 
     queue: str
+
+
+class NeedsReplacement(Struct, tag=44, array_like=True):
+    """Up: an event needs a thread on which another was interrupted. The executor gives back all further events."""
 
 
 class ThreadHazard(Struct, tag=34, array_like=True):
@@ -452,6 +456,7 @@ Up = (
     | UsedDatabase
     | ConnectionCount
     | NeedsOwnProcess
+    | NeedsReplacement
     | ThreadHazard
     | DebuggerStarted
 )

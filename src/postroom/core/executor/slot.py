@@ -30,6 +30,8 @@ class Slot:
         self._scoreboard = scoreboard
         self._slot = scoreboard.add_slot()
         self.started = 0.0
+        self.was_interrupted = False
+        """Whether a handler has been interrupted here, even if it went on. The slot's owner resets it."""
         # The lock is re-entrant, because the signal's handler may interrupt the thread that holds it.
         self._lock = threading.RLock()
         self._armed = False
@@ -187,6 +189,7 @@ class Slot:
 
     def _note_fired(self, error: BaseException) -> None:
         self._fired = error
+        self.was_interrupted = True
         if isinstance(error, EventCancelled | ShuttingDown):
             self._cancelled = error
 

@@ -1,4 +1,8 @@
-"""Runs the events of synchronous handlers on the threads of an executor."""
+"""Runs the events of synchronous handlers on the threads of an executor.
+
+An interruption can arrive within a library's cleanup, and leave its thread-local state broken. So an interrupted
+thread runs no further event. If no other thread can take its place, the executor is replaced when an event needs it.
+"""
 
 import threading
 from collections import deque
@@ -7,6 +11,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Final
+
+from postroom.base.system import idle_threads
 
 from .consume import ItemOrBatch, consume_batch, consume_one, items_of
 from .failure import Recalled
@@ -22,12 +28,14 @@ limit it always takes the one that has run last."""
 
 
 class HandlerThread:
-    """A thread and its slot. ``queue`` and ``work`` are what it has begun last."""
+    """A thread and its slot. ``queue`` and ``work`` are what it has begun last. ``is_usable`` is False once an
+    interruption has ruled out further events."""
 
     def __init__(self, thread: OwnThread, slot: Slot) -> None:
         self.thread = thread
         self.slot = slot
         self.queue = ""
+        self.is_usable = True
         self.work: ItemOrBatch | None = None
         thread.begin(self.slot.claim)
 
@@ -116,14 +124,39 @@ class ThreadPool:
             thread = next((idle for idle in self._idle if idle.thread is expired), None)
             if thread is None:
                 return False
-            # Such a handler has always had this one thread, so it may rely on objects that are bound to it.
-            if self._limit is None and self._idle[thread].is_serial:
+            if self._keeps_thread(self._idle[thread]):
                 return False
             del self._idle[thread]
-            self.threads = [other for other in self.threads if other is not thread]
-            self._free_slots.append(thread.slot)
-            self._started -= 1
+            self._remove(thread)
             return True
+
+    def _keeps_thread(self, queue: "QueueThreads") -> bool:
+        """Returns whether the handler has always had one thread, so that it may rely on objects bound to it."""
+        return self._limit is None and queue.is_serial
+
+    def _remove(self, thread: HandlerThread) -> None:
+        self.threads = [other for other in self.threads if other is not thread]
+        self._free_slots.append(thread.slot)
+        self._started -= 1
+
+    def can_replace(self, thread: HandlerThread, queue: "QueueThreads") -> bool:
+        """Returns whether the queue's events may continue on another thread than this one of the pool."""
+        if thread is self.main:
+            return self._limit != 1 and not queue.is_exclusive
+        return not self._keeps_thread(queue)
+
+    def replace(self, thread: HandlerThread, queue: "QueueThreads") -> None:
+        """Has the queue continue on another thread. The calling ``thread`` ends, unless it is the main one."""
+        with self.lock:
+            if thread is self.main:
+                thread.work = None
+                self.release(thread, queue)
+            else:
+                self._remove(thread)
+                thread.thread.end()
+            successor = self.acquire(queue, on_main_thread=False)
+            if successor is not None:
+                queue.begin(successor)
 
     def _acquire_main(self, queue: "QueueThreads") -> HandlerThread | None:
         if self._main_is_idle:
@@ -152,11 +185,20 @@ class ThreadPool:
 class QueueThreads:
     """Runs the events of one synchronous handler. It takes threads from the pool, and releases them when no event
     waits. ``own`` is the thread on which the handler has started, if it must consume there. ``clean_up`` is called
-    after each event."""
+    after each event. ``replace_executor`` is called if an event needs an interrupted thread, and must recall the
+    waiting events."""
 
     def __init__(
-        self, report: OutcomeReport, pool: ThreadPool, own: OwnThread | None, clean_up: Callable[[], None]
+        self,
+        report: OutcomeReport,
+        pool: ThreadPool,
+        own: OwnThread | None,
+        clean_up: Callable[[], None],
+        replace_executor: Callable[[], None],
     ) -> None:
+        self.is_exclusive = False
+        """Whether each event must run alone, on the main thread."""
+        self._replace_executor = replace_executor
         self._clean_up = clean_up
         self._report = report
         self._pool = pool
@@ -184,6 +226,7 @@ class QueueThreads:
         """Queues events to be consumed. For a batch handler they are one batch."""
         with self._pool.lock:
             self._report.slots = work.slots
+            self.is_exclusive = work.is_exclusive
             if self._report.runner.kind.is_batch:
                 self._waiting.append(work.items)
             else:
@@ -218,6 +261,10 @@ class QueueThreads:
             # This is checked after the work is taken, because ``put`` lowers the slots before it adds events.
             if self._active > report.slots and self._leave(thread, work):
                 return
+            if not thread.is_usable:
+                waiting.appendleft(work)
+                self._replace_executor()
+                continue
             thread.work = work
             if isinstance(work, list):
                 consume_batch(report, work, slot)
@@ -226,6 +273,25 @@ class QueueThreads:
             else:
                 consume_one(report, work, slot, idle=not waiting)
             self._clean_up()
+            if slot.was_interrupted and self._abandon(thread):
+                return
+
+    def _abandon(self, thread: HandlerThread) -> bool:
+        """Takes the calling thread out of use after an interruption. Returns whether another has taken its place.
+
+        A thread stays in use if it has a child process, such as a browser, which would be killed or leaked. The
+        process of a Celery task outlives a soft time limit, as it does in Celery."""
+        thread.slot.was_interrupted = False
+        if idle_threads.has_children():
+            return False
+        if thread is not self._own and self._pool.can_replace(thread, self):
+            thread.is_usable = False
+            self._pool.replace(thread, self)
+            idle_threads.free_thread_locals_soon()
+            return True
+        if not self._report.runner.policy.process_pool:
+            thread.is_usable = False
+        return False
 
     def _leave(self, thread: HandlerThread, work: ItemOrBatch | None) -> bool:
         """Releases the thread and puts ``work`` back, if the queue has more threads than slots or no event is left.

@@ -169,6 +169,9 @@ class _PlainStep(Generic[T]):
                 raise_in_thread(self._thread, None)
                 if self._waker is not None:
                     self._waker.finish()
+                from postroom.base.system.idle_threads import note_interruption  # A web process does not need it.
+
+                note_interruption()
             self._thread = None
 
     async def stop(self) -> None:
