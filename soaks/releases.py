@@ -4,8 +4,8 @@
   and alerting, exit cleanly when it needs a new executor, and lose nothing.
 - ``keys``: consumers of 0.4 and of this source take over from each other, and back, under a backlog. Every event runs
   once, in its order and within its limit.
-- ``formats``: this source finishes what 0.6 has stored: a waiting flow, a schedule, a result with its output, and
-  jobs with a secret, an order and call details. Then 0.6 does the same for this source, as after a downgrade.
+- ``formats``: this source finishes what 0.6 and 0.7 have stored: a waiting flow, a schedule, a result with its
+  output, and jobs with a secret, an order and call details. Then they do the same for it, as after a downgrade.
 - ``values``: values of real libraries travel as arguments, results and results of steps on 0.6, 0.7 and this source,
   which must refuse none that a release has delivered. ``README.md`` has the rules.
 - ``programs``: the tests of each release's example, and the examples of its manual, run unchanged on this source,
@@ -36,9 +36,10 @@ from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04", "16a93ed2")
+RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04", "16a93ed2", "d96bc4e4")
 WITHOUT_LINES = "26e77323"
-VALUE_RELEASES = ("16a93ed2", "d96bc4e4")
+RECENT_RELEASES = RELEASES[RELEASES.index("16a93ed2") :]
+"""0.6 and later, with which the rows ``formats`` and ``values`` compare."""
 ROWS = ("upgrade", "keys", "formats", "values", "programs", *RELEASES)
 KEYED_APP = "soaks.apps.keyed_deploy"
 KEYED_EVENTS = 150
@@ -110,13 +111,11 @@ def run(short: bool = False, row: str | None = None) -> Result:
         with scene(broker) as here:
             _deploy_with_keys(here, broker, result)
     for broker in ("sqlite", "postgresql") if row == "formats" or (row is None and not short) else ():
-        with scene(broker) as here:
-            released = _export(RELEASES[-1], here.folder / "old") / "src"
-            _hand_over(here, f"{broker}_upgrade", released, PRODUCT, result)
-            _hand_over(here, f"{broker}_downgrade", PRODUCT, released, result)
+        for release in RECENT_RELEASES:
+            _exchange_formats(release, broker, result)
     if row == "values" or (row is None and not short):
         with tempfile.TemporaryDirectory(prefix="postroom-release-") as folder:
-            sources = {release: _export(release, Path(folder, release)) / "src" for release in VALUE_RELEASES}
+            sources = {release: _export(release, Path(folder, release)) / "src" for release in RECENT_RELEASES}
             compare_values(sources, result)
     for release in RELEASES:
         if short or row not in (None, "programs", release):
@@ -154,6 +153,13 @@ def _deploy_with_keys(here: Scene, broker: str, result: Result) -> None:
     result.at_most(f"{broker}_out_of_order_or_overlapping", faults, 0)
     result.at_most(f"{broker}_lost_or_repeated", abs(6 * KEYED_EVENTS - distinct) + len(runs) - distinct, 0)
     result.at_least(f"{broker}_consumers_that_worked", len({run[-1] for run in runs}), 3)
+
+
+def _exchange_formats(release: str, broker: str, result: Result) -> None:
+    with scene(broker) as here:
+        released = _export(release, here.folder / "old") / "src"
+        _hand_over(here, f"{broker}_upgrade_from_{release}", released, PRODUCT, result)
+        _hand_over(here, f"{broker}_downgrade_to_{release}", PRODUCT, released, result)
 
 
 def _hand_over(here: Scene, tag: str, writer: Path, reader: Path, result: Result) -> None:
