@@ -1,6 +1,8 @@
 """The row ``values`` of the soak ``releases``: what a release has delivered, this source must deliver too."""
 
+import base64
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,10 +65,12 @@ def compare_values(releases: dict[str, Path], result: Result) -> None:
 
 
 def _send_values(source: Path) -> Outcomes:
+    key = base64.urlsafe_b64encode(os.urandom(32)).decode()
+    environment = {"PYTHONPATH": f"{source}{os.pathsep}{ROOT}", "POSTROOM_ENCRYPTION_KEYS": key}
     with scene("sqlite") as here:
         for seed, arguments in enumerate(PHASES):
             # The order of a set differs between the processes, as in production, but not between the sources.
-            environment = {"PYTHONPATH": f"{source}:{ROOT}", "PYTHONHASHSEED": str(seed)}
+            environment["PYTHONHASHSEED"] = str(seed)
             status = here.start_program(str(PYTHON), "-m", *arguments, **environment).wait(PHASE_TIMEOUT)
             if status != 0:
                 raise RuntimeError(f"`{' '.join(arguments)}` failed on {source}:\n{here.log()[-6000:]}")
