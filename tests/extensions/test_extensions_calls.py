@@ -1,16 +1,17 @@
 """A call means the same on every way: its values arrive equal and of the same type, or every way refuses them."""
 
 import enum
+import logging
 import random
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Literal
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import msgspec
 import pytest
@@ -19,8 +20,8 @@ from pydantic import BaseModel, HttpUrl, SecretStr, field_validator
 
 from postroom import Schedules, Secret, flow, job, notify_flow, queue_json_publish
 from postroom.base.wire.codec import with_models
-from postroom.base.wire.faithful import warn_once
 from postroom.base.wire.message import Message
+from postroom.base.wire.round_trip.changes import warn_once
 from postroom.cli.main import main
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
@@ -322,14 +323,53 @@ class Weight:
         self.grams *= 1000
 
 
+class Reviewer(BaseModel):
+    by: str
+
+
+class Recipients(BaseModel, str_strip_whitespace=True):
+    greeting: str = " Hello "
+    users: list[int] = []
+
+    @field_validator("users")
+    @classmethod
+    def remove_duplicates(cls, users):
+        return list(set(users))
+
+
+@dataclass
+class Stamped:
+    token: UUID | None = None
+
+    def __post_init__(self):
+        self.token = uuid4()
+
+
+class Reference(BaseModel):
+    target: str | Path
+
+
 UNFAITHFUL = {
+    "other class": [(Approved, Reviewer(by="ada")), (Payment, make_dataclass("Row", ["order"])(7))],
+    "tidying": [(Recipients, Recipients()), (Recipients, Recipients(greeting="", users=[7, 15]))],
+    "fresh": [(Stamped, Stamped()), (list[Stamped], [Stamped()] * 50)],
+    "scalar union": [(Reference, Reference(target=Path("a"))), (Filter, Filter(account=str(uuid4()), since=NOW))],
     "subclass": [(Payment, Declined(7, "no funds")), (Review, Review(verdict=Limited(by="ada", limit=3)))],
     "union": [(Approved | Rejected, Rejected(by="ada")), (Review, Review(verdict=Rejected(by="ada")))],
     "validator": [(Price, Price(cents=5)), (Weight, Weight(2))],
 }
 OF_ARGUMENTS = ["enqueue", "enqueue_many", "job_as_step", "schedule", "parallel_step", "flow_arguments"]
-OF_STEPS = ["step_result", "parallel_result", "result_of_job_as_step"]
-OF_RESULTS = ["child_result", "job_result", "flow_result"]
+OF_STEPS = ["step_result", "parallel_result", "result_of_job_as_step", "child_result"]
+OF_RESULTS = ["job_result", "flow_result"]
+VERDICTS = {  # for arguments, for the results of steps, and for other results
+    "other class": ({"warned"}, {"warned"}, {"warned"}),
+    "tidying": ({"warned"}, {"warned"}, {"warned"}),
+    "fresh": ({"warned"}, {"warned"}, {"warned"}),
+    "scalar union": ({"warned"}, {"same"}, {"same"}),
+    "subclass": ({"warned"}, {"same"}, {"same", "warned"}),
+    "union": ({"refused"}, {"same"}, {"same"}),
+    "validator": ({"refused"}, {"refused"}, {"refused"}),
+}
 
 
 def nested(chance, annotation, value):
@@ -352,22 +392,28 @@ def verdict(call, way, caplog):
     try:
         outcome = call.outcome(way)
         if outcome == described(call.values):
-            return "same"
+            return "same" if not warnings_in(caplog) else "warned without a reason"
     except PostroomError as error:
         outcome = str(error)
     if isinstance(outcome, str):
         return "refused" if "would be read as" in outcome or "would change" in outcome else outcome
-    return "warned" if "which arrives as" in caplog.text else "changed in silence"
+    warnings = warnings_in(caplog)
+    return "warned" if warnings and all(" at `$" in warning for warning in warnings) else f"changed: {warnings}"
+
+
+def warnings_in(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("seed", [*range(4), *SLOW_SEEDS])
 @pytest.mark.parametrize("kind", UNFAITHFUL)
 def test_no_value_changes_in_silence_on_any_way(call_of, caplog, kind, seed):
     call = call_of({"first": nested(random.Random(seed), *UNFAITHFUL[kind][seed % 2])})
+    of_arguments, of_steps, of_results = VERDICTS[kind]
     expected = {
-        **dict.fromkeys(OF_ARGUMENTS, ("warned" if kind == "subclass" else "refused",)),
-        **dict.fromkeys(OF_STEPS, ("refused" if kind == "validator" else "same",)),
-        **dict.fromkeys(OF_RESULTS, ("same", "refused")),
+        **dict.fromkeys(OF_ARGUMENTS, of_arguments),
+        **dict.fromkeys(OF_STEPS, of_steps),
+        **dict.fromkeys(OF_RESULTS, of_results),
         "notification": ("warned",),
     }
     verdicts = {way: verdict(call, way, caplog) for way in expected}

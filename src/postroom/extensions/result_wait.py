@@ -27,6 +27,7 @@ from postroom.extend import Route, broker, current, find_assignment, owning_queu
 from .flows.signals import has_flow
 from .locate import EventFacts, find_closure, in_history, locate
 from .results import outcomes
+from .results.result_notes import read_note
 from .results.results import results
 from .results.stored_outcome import StoredOutcome
 
@@ -209,7 +210,7 @@ class ResultWait:
                 "as JSON"
             ) from error
         try:
-            return value_type.decode(stored.row.body, "")
+            return value_type.decode(stored.row.body, read_note(stored.row.source, stored.row.body).shape)
         except BadBody as error:
             raise PostroomError(
                 f"{self._what} is done, but its result does not fit the annotation {name_of(annotation)}: {error}. "

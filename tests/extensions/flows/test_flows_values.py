@@ -136,7 +136,7 @@ def unreadable(_) -> "Unknown":  # noqa: F821
 @pytest.mark.parametrize("is_child", [False, True])
 def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postroom, is_child):
     @flow
-    def child(run, _) -> list[Paid | Declined]:
+    def child(run, _) -> "Unknown":  # noqa: F821
         return [charge(0)]
 
     @flow
@@ -148,6 +148,19 @@ def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postr
     sell.enqueue(True)
     with pytest.raises(DeclarationError, match="would arrive as plain JSON"):
         postroom.drain()
+
+
+def test_a_child_flows_list_of_a_union_arrives_without_an_error_in_the_log(postroom, caplog):
+    @flow
+    def child(run, _) -> list[Paid | Declined]:
+        return [charge(0)]
+
+    @flow
+    def sell(run):
+        return run.step(child, 0) == [charge(0)]
+
+    assert sell.result(sell.enqueue()) is True
+    assert "not kept" not in caplog.text
 
 
 class Answer(Enum):

@@ -19,7 +19,11 @@ from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
-from .faithful import Change, Kind, changes, warn_of_lost_classes
+from .round_trip.changes import Change, ChangeKind, first_error, warn_of_changes
+from .round_trip.comparison import compare
+from .round_trip.compounding import mark_compounding
+from .round_trip.expected import Expected
+from .sdk_models import construct_sdk_models, mentions_sdk_model
 from .secret import MASK, Secret, class_mentions_secret, guard_masked, is_secret_type, mentions_secret, secrets_in
 
 P = TypeVar("P")
@@ -75,7 +79,7 @@ def _build(cls: Any, data: Any) -> Any:
     """Converts parsed JSON to a class that msgspec does not know."""
     if is_pydantic(cls):
         try:
-            return Codec(cls).decode(to_json(data))
+            return codec_of_class(cls).decode(to_json(data))
         except BadBody as error:
             raise ValueError(str(error)) from None  # msgspec adds the place
     if is_secret_type(cls):
@@ -94,7 +98,7 @@ def _build_from_objects(cls: Any, data: Any) -> Any:
     if not is_pydantic(cls):
         return _build(cls, data)
     try:
-        return Codec(cls)._validate_objects(data)
+        return codec_of_class(cls)._validate_objects(data)
     except BadBody as error:
         raise ValueError(str(error)) from None
 
@@ -126,7 +130,8 @@ def with_models(value: Any) -> Any:
     """Converts a pydantic model to raw JSON for msgspec's encoder, encrypts a secret, and converts any other value as
     ``_plain`` does."""
     if is_pydantic(type(value)):
-        return msgspec.Raw(Codec(type(value))._dump(value))
+        body, _ = codec_of_class(value.__class__)._dump(value)
+        return msgspec.Raw(body)
     return encryption.encrypted(value, to_json) if is_secret_type(type(value)) else _plain(value)
 
 
@@ -159,7 +164,7 @@ class ConvertedTwice(BadBody):
     """A value was validated in order to encrypt its secrets, and would change when its JSON is validated again."""
 
     def __init__(self, change: Change, value: Any, body: bytes) -> None:
-        super().__init__(change.describe())
+        super().__init__(change.describe_error())
         self.value = value
         self.body = body
 
@@ -170,7 +175,7 @@ class Codec(Generic[P]):
     ``type`` may be ``dict``, a TypedDict, a dataclass, a ``msgspec.Struct``, any other type msgspec knows
     (https://jcristharif.com/msgspec/supported-types.html), a pydantic model, a list, dict or union of models, or
     ``Any``. An error names the field but not the value, so it leaves out the message of the application's own
-    validator. ``encode`` refuses a value that would change on its way, unless ``is_read_back`` is false because the
+    validator. ``encode`` reports a value that would change on its way, unless ``is_read_back`` is false because the
     receiver uses the JSON itself.
 
     Raises DeclarationError when it is none of these.
@@ -185,6 +190,7 @@ class Codec(Generic[P]):
             # Fields may come under their names and under their aliases. pydantic can do this since 2.11.
             version = tuple(map(int, import_module("pydantic").VERSION.split(".")[:2]))
             self._names = {"by_alias": True, "by_name": True} if version >= (2, 11) else {}
+        self._to_json = _encode_with_models if self._contains_models else to_json
         self._decode: Callable[[bytes], P]
         try:
             if self._contains_models:
@@ -207,16 +213,17 @@ class Codec(Generic[P]):
         naming ``queue``, unless ``decode`` would accept the result."""
         try:
             if self._pydantic and isinstance(payload, self.type):
-                body = self._dump(payload)
-                arriving = self.decode(body)
+                body, arriving = self._dump(payload)
             else:
                 body, arriving = self.round_trip(payload)
                 if self._contains_models and (declared := _as_declared(payload, arriving)) != payload:
                     body, _ = self.round_trip(declared)
             # JSON has no NaN: msgspec writes null, which would arrive as something else than was sent.
             loses_nan = b"null" in body and has_nan(payload)
-            if self._is_compared and not loses_nan and (found := changes(payload, arriving, self.type)):
-                check_argument(f"the payload for queue {queue!r}", found)
+            if self._is_compared and not loses_nan:
+                changes = compare(payload, arriving, self._expected)
+                if changes:
+                    check_argument(f"the payload for queue {queue!r}", mark_compounding(changes, self.reread))
         except RecursionError:
             raise WrongPayload(f"the payload for queue {queue!r} {TOO_DEEP}, or it contains itself") from None
         except (BadBody, TypeError, ValueError, OverflowError) as error:
@@ -231,15 +238,24 @@ class Codec(Generic[P]):
     def round_trip(self, value: Any) -> tuple[bytes, P]:
         """Returns a value's JSON, and what that decodes to. Raises what ``to_json`` raises, and BadBody if the value
         does not fit the type."""
-        encode = _encode_with_models if self._contains_models else to_json
-        body = encode(value)
+        body = self._to_json(value)
         arriving = self.decode(body)
         if self.has_secrets and _has_plain_secrets(body, arriving):
-            body = encode(arriving)
-            for change in changes(arriving, self.decode(body), self.type, is_validated=True):
-                if change.kind is Kind.CONTENT:
+            body = self._to_json(arriving)
+            changes = compare(arriving, self.decode(body), self._expected, is_validated=True)
+            for change in mark_compounding(changes, lambda whole, _: self.decode(self._to_json(whole))):
+                if change.kind is ChangeKind.COMPOUNDING:
                     raise ConvertedTwice(change, arriving, body)
         return body, arriving
+
+    def reread(self, part: Any, cls: Any) -> Any:
+        """Writes a part of a payload as JSON, and reads it as ``cls`` with the library that reads the payload."""
+        codec = _codec_of_part(cls, by_pydantic=self._contains_models)
+        return codec.decode(codec._to_json({"part": part}))["part"]
+
+    @cached_property
+    def _expected(self) -> Expected:
+        return Expected(self.type)
 
     @cached_property
     def has_secrets(self) -> bool:
@@ -263,7 +279,11 @@ class Codec(Generic[P]):
                 return cast(P, self.type.model_validate_json(body, **self._names))
             return self._decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise self._mismatch(error) from None
+            refusal = self._mismatch(error)
+        if (self._pydantic or self._contains_models) and mentions_sdk_model(self._expected):
+            with suppress(RecursionError):
+                return self._validate_objects(construct_sdk_models(parse(body), self._expected))
+        raise refusal
 
     @encryption.clears_frames
     def _decrypt(self, body: bytes) -> P:
@@ -309,7 +329,7 @@ class Codec(Generic[P]):
         """Converts parsed JSON, such as the result of an ``upgrade``, to the payload's type. Raises as ``decode``."""
         try:
             if self._contains_models or self.has_secrets:
-                return self.decode(_encode_with_models(data) if self._contains_models else to_json(data))
+                return self.decode(self._to_json(data))
             if self._pydantic:
                 return cast(P, self.type.model_validate(data, **self._names))
             return cast(P, msgspec.convert(data, self.type, dec_hook=_build))
@@ -327,10 +347,10 @@ class Codec(Generic[P]):
         return BadBody(mismatch.of_pydantic(error, schema))
 
     @encryption.clears_frames
-    def _dump(self, payload: Any) -> bytes:
-        """Returns the JSON of a pydantic model, preferring a form that decodes to an equal model. Raises BadBody if
-        ``decode`` would refuse every form."""
-        first: bytes | None = None
+    def _dump(self, payload: Any) -> tuple[bytes, P]:
+        """Returns the JSON of a pydantic model and what it decodes to, preferring a form that gives an equal model.
+        Raises BadBody if ``decode`` would refuse every form."""
+        first: tuple[bytes, P] | None = None
         # First as pydantic writes it by default, because other programs may read the computed fields. Last with the
         # aliases, for pydantic before 2.11.
         forms = [{}, {"round_trip": True, "by_alias": False}, {"round_trip": True, "by_alias": True}]
@@ -338,7 +358,7 @@ class Codec(Generic[P]):
             del forms[0]  # A computed field may contain a secret's value.
         for form in forms:
             try:
-                body = cast(bytes, payload.model_dump_json(**form).encode())
+                body = cast(bytes, payload.model_dump_json(**form, **self._dump_options).encode())
             except ValueError as error:
                 # pydantic has no exception class for a model that is nested too deeply or contains itself.
                 if "depth exceeded" in str(error) or "Circular reference detected" in str(error):
@@ -347,15 +367,30 @@ class Codec(Generic[P]):
             if self.has_secrets or _MASK in body:
                 body = msgspec.json.encode(encryption.encrypt_fields(payload, parse(body), to_json))
             try:
-                if self.decode(body) == payload:
-                    return body
+                arriving = self.decode(body)
+                if arriving == payload:
+                    return body, arriving
             except BadBody as error:
                 refused = error
             else:
-                first = first or body
+                first = first or (body, arriving)
         if first is None:
             raise refused
         return first  # a subclass, for example, never equals what arrives
+
+    @cached_property
+    def _dump_options(self) -> dict[str, bool]:
+        """Silences pydantic's warnings about the fields that an SDK has not validated."""
+        return {"warnings": False} if mentions_sdk_model(self._expected) else {}
+
+
+codec_of_class: Final[Callable[[Any], Codec[Any]]] = lru_cache(1000)(Codec)
+
+
+@lru_cache(1000)
+def _codec_of_part(cls: Any, *, by_pydantic: bool) -> Codec[Any]:
+    create_type = _typed_dict_for_pydantic if by_pydantic else arguments_type
+    return Codec(create_type("Part", {"part": cls}))
 
 
 def _has_plain_secrets(body: bytes, arriving: Any) -> bool:
@@ -372,15 +407,20 @@ def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
     needs that, and otherwise msgspec."""
     if not any(map(_needs_pydantic, fields.values())):
         return import_module("typing").TypedDict(name, fields)
-    # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
-    typed = import_module("typing_extensions").TypedDict(name, fields)
-    typed.__pydantic_config__ = dict(_BASE64)
+    typed = _typed_dict_for_pydantic(name, fields)
     if mentions_secret(typed) and not any(map(decoded_by_pydantic, fields.values())):
         pydantic = import_module("pydantic")
         try:
             pydantic.TypeAdapter(typed)
         except pydantic.PydanticSchemaGenerationError:  # Only msgspec knows a neighbour of the secret.
             return import_module("typing").TypedDict(name, fields)
+    return typed
+
+
+def _typed_dict_for_pydantic(name: str, fields: Mapping[str, Any]) -> Any:
+    # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
+    typed = import_module("typing_extensions").TypedDict(name, fields)
+    typed.__pydantic_config__ = dict(_BASE64)
     return typed
 
 
@@ -395,13 +435,12 @@ def _needs_pydantic(annotation: Any) -> bool:
     )
 
 
-def check_argument(subject: str, found: list[Change]) -> None:
-    """Raises BadBody for the changes of an argument. It only warns of an object that arrives as its annotated base
-    class or as plain JSON, because released programs rely on that."""
-    for change in found:
-        if change.kind in (Kind.OTHER_CLASS, Kind.CONTENT):
-            raise BadBody(change.describe())
-    warn_of_lost_classes(subject, found)
+def check_argument(subject: str, changes: list[Change]) -> None:
+    """Raises BadBody if one of an argument's changes is an error, and otherwise warns of them."""
+    error = first_error(changes)
+    if error is not None:
+        raise BadBody(error.describe_error())
+    warn_of_changes(subject, changes)
 
 
 def _as_declared(sent: Any, arriving: Any) -> Any:
@@ -528,7 +567,7 @@ def has_nan(value: Any) -> bool:
         elif isinstance(each, list | tuple | set | frozenset):
             pending += each
         elif is_pydantic(type(each)):
-            pending.append(each.model_dump())
+            pending.append(each.model_dump(warnings=False))
         elif isinstance(each, msgspec.Struct):
             pending += msgspec.structs.astuple(each)
         elif hasattr(each, "__dataclass_fields__"):

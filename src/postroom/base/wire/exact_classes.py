@@ -1,27 +1,29 @@
-"""Records the classes in a step's result that its annotation alone would not bring back, and restores them.
+"""Records the classes in a result that its annotation alone would not bring back, and restores them.
 
 Such a class is a subclass of the annotated one, or a member of a union whose JSON also fits another member. Only the
 classes that the annotation leads to, and their subclasses, are ever built.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
-from pkgutil import resolve_name
-from typing import Any, Final, get_args, get_origin
+from typing import Any, Final
 
 import msgspec
 
-from postroom.base.system.annotations import alternatives, field_types
 from postroom.errors import DeclarationError
 
-from .codec import BadBody, Codec, is_pydantic, parse_exactly, to_json
-from .faithful import Change, Path
+from .class_names import find_class, stored_name
+from .codec import BadBody, codec_of_class, is_pydantic, parse_exactly, to_json
+from .round_trip.changes import Change, Path, warn_once
+from .round_trip.expected import ANYTHING, Expected, expected_fields
+from .round_trip.records import field_names, is_record
 
 _KEY: Final = "exact"
 """The key that is added to a shape. It lists places with their classes. Release 0.6 ignores it."""
 
 _ERRORS: Final = (LookupError, TypeError, ValueError, AttributeError, ImportError, DeclarationError)
-_codec_of: Final = lru_cache(1000)(Codec[Any])
+_expected_of_class: Final = lru_cache(1000)(Expected)
 
 
 def recorded_in(shape: str) -> list[Any]:
@@ -38,51 +40,61 @@ def with_records(shape: str, records: list[Any]) -> str:
 
 def record(value: Any, body: bytes, shape: str, changes: Sequence[Change]) -> tuple[bytes, str]:
     """Returns a value's JSON and shape with the classes of the changed parts, and with the fields that pydantic
-    leaves out for a subclass. Raises BadBody."""
+    leaves out for a subclass. It skips a part that its own class cannot read, or that has no place, as in a set."""
     root = [parse_exactly(body)]
     records = []
-    try:
-        for change in changes:
+    for change in changes:
+        with suppress(BadBody, *_ERRORS):
             container, key = _find_json([value], root, (0, *change.path))
-            if is_pydantic(type(change.sent)):
-                container[key] = parse_exactly(_codec_of(change.sent.__class__).round_trip(change.sent)[0])
-            records.append((change.path, f"{type(change.sent).__module__}:{type(change.sent).__qualname__}"))
-    except _ERRORS as error:
-        raise BadBody("its classes cannot be recorded") from error
+            cls = type(change.sent)
+            part = to_json(change.sent if is_pydantic(cls) else container[key])
+            codec_of_class(cls).decode(part)
+            container[key] = parse_exactly(part)
+            records.append((change.path, stored_name(cls)))
     return to_json(root[0]), with_records(shape, records)
 
 
-def restore(value: Any, body: bytes, shape: str, annotation: Any) -> Any:
-    """Returns a decoded value with the classes that its shape records. Raises BadBody."""
-    records = recorded_in(shape)
+def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: str) -> Any:
+    """Returns a decoded value with the classes that its shape records. Raises BadBody. If a subclass no longer
+    exists, the annotated class stays, and a warning calls the value ``subject``."""
     root = [parse_exactly(body)]
-    allowed = _classes_behind(annotation)
-    for path, name in records:
+    allowed = set(expected.reachable_classes)
+    classes: dict[str, Any] = {}
+    missing_paths: set[Path] = set()
+    for path, name in recorded_in(shape):
         try:
-            cls = resolve_name(name)
-            if allowed.isdisjoint(cls.__mro__):
-                raise BadBody(f"it has a {name}, which the annotation does not allow")
-            if cls not in allowed:
-                allowed |= _classes_behind(cls)
+            if name not in classes:
+                classes[name] = find_class(name, allowed)
+                allowed |= _expected_of_class(classes[name]).reachable_classes
+            if classes[name] is None:
+                _report_missing_class(value, path, name, expected, subject)
+                missing_paths.add(tuple(path))
+                continue
             container, key = _find_json([value], root, (0, *path))
-            value = _replace(value, path, _codec_of(cls).decode(to_json(container[key])))
+            value = _replace(value, path, codec_of_class(classes[name]).decode(to_json(container[key])))
         except _ERRORS as error:
-            raise BadBody(f"its class {name} cannot be restored: {error!r}") from error
+            is_field_of_missing_class = any(tuple(path[:depth]) in missing_paths for depth in range(len(path)))
+            if not is_field_of_missing_class:
+                raise BadBody(f"its class {name} cannot be restored: {error!r}") from error
     return value
 
 
-def _classes_behind(annotation: Any) -> set[type]:
-    classes = set()
-    parts = [annotation]
-    for part in parts:
-        for member in alternatives(part):
-            cls = get_origin(member) or member
-            inside = list(get_args(member))
-            if isinstance(cls, type) and cls is not object:
-                classes.add(cls)
-                inside += field_types(cls)
-            parts += [inner for inner in inside if inner not in parts]
-    return classes
+def _report_missing_class(value: Any, path: Path, name: str, expected: Expected, subject: str) -> None:
+    """Warns that the annotated class arrives. Raises BadBody if that might be the wrong record of a union."""
+    field = "$"
+    for step in path:
+        if is_record(value):
+            expected = expected_fields(value.__class__).get(str(step), ANYTHING)
+            field += f".{step}"
+        else:
+            expected = expected.child(step)
+            field += "[*]"
+        value = _part(value, step)
+    problem = f"has a {name} at `{field}`, which cannot be imported, or which the annotation does not allow"
+    record_classes = [cls for cls in expected.classes if field_names(cls) is not None]
+    if len(record_classes) > 1:
+        raise BadBody(f"it {problem}")
+    warn_once(subject, f"{problem}. It arrives as a {type(value).__name__}")
 
 
 def _find_json(value: Any, data: Any, path: Path) -> tuple[Any, Any]:

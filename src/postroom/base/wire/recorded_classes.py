@@ -31,8 +31,9 @@ from .codec import (
     parse,
     to_json,
 )
-from .faithful import fingerprint
+from .exact_classes import recorded_in
 from .reply import WrongReply
+from .round_trip.fingerprint import fingerprint
 from .secret import is_secret_type
 from .stand_ins import has_stand_in
 from .values import FINGERPRINT, UncheckedType, ValueType, shape_of, with_attributes
@@ -61,12 +62,12 @@ class _Place(Struct, omit_defaults=True):
     member: str = ""
 
 
-def value_type(annotation: Any) -> ValueType:
-    """Returns the type by which a step's result with this annotation is stored."""
+def value_type(annotation: Any, name: str = "a value") -> ValueType:
+    """Returns the type by which a step's result with this annotation is stored. Warnings call it ``name``."""
     try:
-        return ValueType(annotation, has_shape=True)
+        return ValueType(annotation, name, records_inner_subclasses=True)
     except (DeclarationError, TypeError) as error:
-        return RecordedClasses(annotation, str(error))
+        return RecordedClasses(annotation, str(error), name)
 
 
 _type_of_class: Final = lru_cache(1000)(value_type)
@@ -77,8 +78,8 @@ class RecordedClasses(ValueType):
     ``Any`` if it cannot be read. A checkpoint without recorded classes is decoded as if the step had no
     annotation."""
 
-    def __init__(self, declared: Any, problem: str) -> None:
-        super().__init__(Any, has_shape=True)
+    def __init__(self, declared: Any, problem: str, name: str) -> None:
+        super().__init__(Any, name, records_inner_subclasses=True)
         self.declared = declared
         self.problem = problem
         self._classes = _classes_in(declared)
@@ -157,6 +158,11 @@ class RecordedClasses(ValueType):
         types = _types_of_fields(cls)
         names = types.keys() & data.keys()
         return cls(**{name: types[name].decode(to_json(data[name]), place.fields.get(name, "")) for name in names})
+
+
+def records_classes(shape: str) -> bool:
+    """Returns whether a shape has classes that the annotation alone would not bring back."""
+    return f'"{_CLASSES}":' in shape or bool(recorded_in(shape))
 
 
 def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:

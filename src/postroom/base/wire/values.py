@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path, PurePath
 from pkgutil import resolve_name
 from types import UnionType
@@ -36,8 +36,12 @@ from .codec import (
     name_of,
     refuse_unknown,
 )
-from .faithful import Change, Kind, changes, fingerprint, is_builtin, warn_of_lost_classes
 from .reply import WrongReply, check_result, encoded
+from .round_trip.changes import Change, ChangeKind, first_error, warn_of_changes
+from .round_trip.comparison import compare, is_builtin
+from .round_trip.compounding import mark_compounding
+from .round_trip.expected import Expected
+from .round_trip.fingerprint import fingerprint
 
 FINGERPRINT: Final = "(fingerprint "
 MAX_RECORDING_ROUNDS: Final = 10
@@ -119,10 +123,12 @@ class Unfaithful(WrongReply):
 
 class ValueType:
     """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON.
-    ``has_shape`` says that a shape is stored beside the JSON, in which classes can be recorded."""
+    ``name`` is what warnings call the values. ``records_inner_subclasses`` is for the result of a step. In any other
+    result, the annotation decides which fields of a nested record the reader gets."""
 
-    def __init__(self, annotation: Any, *, has_shape: bool = False) -> None:
-        self._has_shape = has_shape
+    def __init__(self, annotation: Any, name: str = "a value", *, records_inner_subclasses: bool = False) -> None:
+        self.name = name
+        self._records_inner_subclasses = records_inner_subclasses
         self.declared = annotation
         self.annotation = annotation
         self._is_vague = is_vague(annotation)
@@ -148,50 +154,70 @@ class ValueType:
         return StoredValue(b"null", problem=problem)
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
-        """Returns the JSON of a value and its shape. Raises WrongReply, which calls the value ``subject``, unless
-        ``decode`` will bring the value back."""
+        """Returns the JSON of a value and its shape. Raises WrongReply, which calls the value ``subject``, if
+        ``decode`` would fail or give a wrong result. It warns of other changes."""
         body, shape = self._encode(value, max_bytes, subject)
         try:
-            found = self._changes(value, body, shape)
+            changes = self._compare(value, body, shape, finds_all_classes=True)
         except BadBody as error:
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
-        if not found:
+        if not changes:
             return body, shape
-        with suppress(BadBody, WrongReply):
-            for _ in range(MAX_RECORDING_ROUNDS):
-                of_classes = [change for change in found if change.kind is not Kind.CONTENT]
-                if not of_classes:
-                    break
-                complete, shape = exact_classes.record(value, body, shape, of_classes)
-                check_result(value, complete, max_bytes)
-                body = complete
-                if not self._has_shape:
-                    break
-                found = self._changes(value, body, shape)
-        if found:
-            raise Unfaithful(f"in {subject}, {found[0].describe()}", value, body)
+        body, shape, changes = self._record_classes(value, body, shape, changes, max_bytes)
+        wrong_part = first_error(mark_compounding(changes, self._codec.reread))
+        if wrong_part is not None:
+            raise Unfaithful(f"in {subject}, {wrong_part.describe_error()}", value, body)
+        warn_of_changes(self.name, changes)
         return body, shape
+
+    def _record_classes(
+        self, value: Any, body: bytes, shape: str, changes: list[Change], max_bytes: int
+    ) -> tuple[bytes, str, list[Change]]:
+        """Returns the JSON and the shape with as many classes as can be recorded, and the changes that remain."""
+        tried_paths: set[tuple[str | int, ...]] = set()
+        for round_number in range(MAX_RECORDING_ROUNDS):
+            candidates = [change for change in changes if change.path not in tried_paths]
+            candidates = [change for change in candidates if self._records(change, is_first_round=not round_number)]
+            if not candidates:
+                break
+            tried_paths.update(change.path for change in candidates)
+            try:
+                new_body, new_shape = exact_classes.record(value, body, shape, candidates)
+                check_result(value, new_body, max_bytes)
+                changes = self._compare(value, new_body, new_shape, finds_all_classes=True)
+            except (BadBody, WrongReply):
+                break
+            body, shape = new_body, new_shape
+        return body, shape, changes
+
+    def _records(self, change: Change, *, is_first_round: bool) -> bool:
+        if change.kind is ChangeKind.BASE_CLASS:
+            return self._records_inner_subclasses or not change.path
+        if change.kind is ChangeKind.UNVALIDATED:
+            return not is_first_round  # A recorded subclass must not lose what the annotated class would convert.
+        return change.kind in (ChangeKind.OTHER_MEMBER, ChangeKind.OTHER_RECORD)
 
     def encode_argument(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
         """Does what ``encode`` does, by the rules for the arguments of jobs."""
         body, shape = self._encode(value, max_bytes, "the argument")
         try:
-            check_argument("the argument of a step", self._changes(value, body, shape))
+            check_argument(self.name, mark_compounding(self._compare(value, body, shape), self._codec.reread))
         except BadBody as error:
             raise WrongReply(str(error)) from error
         return body, shape
 
-    def _changes(self, value: Any, body: bytes, shape: str) -> list[Change]:
+    def _compare(self, value: Any, body: bytes, shape: str, *, finds_all_classes: bool = False) -> list[Change]:
         if self.declared is Any or (not self._by_pydantic and is_builtin(value)):
             return []  # msgspec has no unions whose members it could confuse.
         try:
-            found = changes(value, self.decode(body, shape), self.declared)
+            arriving = self._decode_with_classes(body, shape)
         except RecursionError:
             raise BadBody(f"it {TOO_DEEP}") from None
-        untyped = [change for change in found if change.kind is Kind.UNTYPED]
-        if untyped:
-            warn_of_lost_classes(f"a value that is annotated as {name_of(self.declared)}", untyped)
-        return [change for change in found if change.kind is not Kind.UNTYPED]
+        return compare(value, arriving, self._expected, finds_all_classes=finds_all_classes)
+
+    @cached_property
+    def _expected(self) -> Expected:
+        return Expected(self.declared)
 
     def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
         try:
@@ -219,9 +245,15 @@ class ValueType:
     def decode(self, body: bytes, shape: str) -> Any:
         """Returns the value for the JSON and the shape that ``encode`` has returned. Raises BadBody if they do not
         fit the annotation."""
+        value = self._decode_with_classes(body, shape)
+        if self._has_sets or exact_classes.recorded_in(shape):
+            return with_sorted_sets(value)
+        return value
+
+    def _decode_with_classes(self, body: bytes, shape: str) -> Any:
         value = self._decode(body, shape)
         if shape and exact_classes.recorded_in(shape):
-            return with_sorted_sets(exact_classes.restore(value, body, shape, self.declared))
+            return exact_classes.restore(value, body, shape, self._expected, self.name)
         return value
 
     def _decode(self, body: bytes, shape: str) -> Any:
@@ -232,8 +264,7 @@ class ValueType:
                 raise BadBody(str(error)) from error
             if self._is_vague or (isinstance(value, str) and without_metadata(self.annotation) is str):
                 return value
-        value = self._codec.decode(b"%b%b}" % (_ENVELOPE, body))["result"]
-        return with_sorted_sets(value) if self._has_sets else value
+        return self._codec.decode(b"%b%b}" % (_ENVELOPE, body))["result"]
 
 
 class UncheckedType(ValueType):
@@ -270,10 +301,11 @@ class UncheckedType(ValueType):
 def result_type(function: Callable[..., Any]) -> ValueType:
     """Returns the type of a job's kept result. Raises NameError and DeclarationError. The metadata of ``Annotated``
     counts only if the type cannot be read without it, as a union with a discriminator."""
+    name = f"the result of {name_of(function)}"
     try:
-        return ValueType(type_hint(function, "return"))
+        return ValueType(type_hint(function, "return"), name)
     except DeclarationError:
-        return ValueType(type_hint(function, "return", include_extras=True))
+        return ValueType(type_hint(function, "return", include_extras=True), name)
 
 
 def is_vague(annotation: Any) -> bool:

@@ -21,12 +21,13 @@ from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.step_key import StepKey, reported_name
 from postroom.base.wire.steps import StepFailure
-from postroom.base.wire.values import ANY, ValueType
+from postroom.base.wire.values import ANY, StoredValue, ValueType
 from postroom.errors import DeclarationError, FlowChanged, PostroomError, StepFailed
 from postroom.extend import Attempt, PublishOptions, current
 from postroom.extensions.output.writer import Destination
 from postroom.extensions.results.outcomes import declared_result_type
 from postroom.extensions.results.output_rows import Part
+from postroom.extensions.results.result_notes import write_note
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 
@@ -632,17 +633,22 @@ class Execution:
                     self._report.caught.remove(self._caught[failed.step])
                 self._prepare_requeue(error, failed)
             raise error
-        result = None
+        body, note = None, ""
         if self._cancellation is None:
-            declared_type = declared_result_type(self.definition.function)
-            result = lost_result.stored_value(declared_type, returned, self.definition.queue.max_bytes)
-            if h.STEP in self.journal.event.headers:
-                result = lost_result.for_parent(result, result_type(self.definition.function), returned)
-            if result.problem:
-                text = "%s %s is done, but its result was not kept: %s"
-                log.error(text, self.definition.queue.name, self.journal.id, result.problem)
+            result = self._encode_result(returned)
+            body, note = result.body, write_note(result, returned)
         # A timer of release 0.2 looks like a start, so the flow must not be forgotten before it has arrived.
-        self.journal.end(result, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
+        self.journal.end(body, note, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
+
+    def _encode_result(self, returned: Any) -> StoredValue:
+        function, queue = self.definition.function, self.definition.queue
+        if h.STEP in self.journal.event.headers:
+            result = lost_result.stored_for_parent(result_type(function), returned, queue.max_bytes)
+        else:
+            result = lost_result.stored_value(declared_result_type(function), returned, queue.max_bytes)
+        if result.problem:
+            log.error("%s %s is done, but its result was not kept: %s", queue.name, self.journal.id, result.problem)
+        return result
 
     def _prepare_requeue(self, error: BaseException, failed: StepFailed) -> None:
         """Deletes the failure of the step whose StepFailed buries the flow, so that a requeue runs the step again. If

@@ -175,7 +175,9 @@ def _parameter_type(function: Callable[..., Any], name: str) -> ValueType:
         hint = type_hint(function, name)
         if hint is Any or isinstance(hint, TypeVar | ParamSpecArgs | ParamSpecKwargs):
             return ANY
-        return ValueType(hint if is_vague(hint) else type_hint(function, name, include_extras=True))
+        if not is_vague(hint):
+            hint = type_hint(function, name, include_extras=True)
+        return ValueType(hint, f"the argument {name!r} of step {name_of(function)}")
     except (NameError, DeclarationError) as error:
         if _signature(function).parameters[name].kind in _VARIADIC:
             return ANY
@@ -197,11 +199,12 @@ def result_type(function: Callable[..., Any]) -> ValueType:
 
 @lru_cache(1000)
 def _annotated_result_type(function: Callable[..., Any]) -> ValueType:
+    name = f"the result of {name_of(function)}"
     try:
         hint = type_hint(function, "return", _MISSING)
     except NameError as error:
-        return RecordedClasses(Any, f"the return annotation of {name_of(function)} cannot be read: {error}")
-    return ANY if hint is _MISSING else value_type(hint)
+        return RecordedClasses(Any, f"the return annotation of {name_of(function)} cannot be read: {error}", name)
+    return ANY if hint is _MISSING else value_type(hint, name)
 
 
 @lru_cache(1000)

@@ -341,12 +341,11 @@ class Journal:
         self.store.arm(self.id, self._stored)
         raise LeaveFunction(None)
 
-    def end(self, result: StoredValue | None, keep_until: float) -> None:
-        """Stores the flow's result, which is kept at least until the time ``keep_until``, and deletes its
+    def end(self, result: bytes | None, note: str, keep_until: float) -> None:
+        """Stores the flow's result and its note at least until the time ``keep_until``, and deletes its
         checkpoints. Without a result it ends as cancelled, and LeaveFunction is raised."""
         kept = max(self._retention, keep_until - self._attempt.clock())
-        returns = Returns(self._lease, None) if result is None else Returns(self._lease, result.body, result.problem)
-        self._continue(returns, kept)
+        self._continue(Returns(self._lease, result, note), kept)
         self._conclude(self._stored)
 
     @property

@@ -48,7 +48,7 @@ def store(step: str, result_type: ValueType, value: Any, max_bytes: int) -> tupl
     if stored.problem and _is_plain(value, stored.body) and not has_stand_in(value, result_type.declared):
         log.warning("step %r is done, but %s", step, stored.problem)
         return stored.body, _UNCHECKED
-    if stored.problem:
+    if stored.problem and type(_recovered(step, result_type, stored.body, stored.problem)) is LostResult:
         log.warning("step %r is done, but its flow fails if it uses the result: %s", step, stored.problem)
     shape, body = checkpoint_of(stored)
     return body, shape
@@ -66,15 +66,16 @@ def stored_value(result_type: ValueType, value: Any, max_bytes: int) -> StoredVa
     return result_type.store(value, max_bytes)
 
 
-def for_parent(stored: StoredValue, result_type: ValueType, value: Any) -> StoredValue:
-    """Returns what to store for the result of a child flow. It has no shape, so the parent must recognize its
-    classes."""
-    if stored.problem or not isinstance(result_type, RecordedClasses):
+def stored_for_parent(result_type: ValueType, value: Any, max_bytes: int) -> StoredValue:
+    """Returns what to store for the result of a child flow. Its parent reads any JSON without a fingerprint, so a
+    value whose classes cannot be recorded gets one."""
+    stored = stored_value(result_type, value, max_bytes)
+    has_only_json = bool(stored.problem) and stored.body != b"null" and FINGERPRINT not in stored.problem
+    if not has_only_json or not isinstance(result_type, RecordedClasses):
         return stored
     if ANY.decode(stored.body, "") == value and not has_stand_in(value, result_type.declared):
-        return stored
-    error = Unfaithful(f"it would arrive as plain JSON: {result_type.problem}", value, stored.body)
-    return StoredValue(stored.body, problem=str(error))
+        return StoredValue(stored.body)
+    return StoredValue(stored.body, problem=str(Unfaithful(stored.problem, value, stored.body)))
 
 
 def checkpoint_of(stored: StoredValue) -> tuple[str, bytes]:

@@ -41,7 +41,7 @@ from msgspec.structs import replace
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.extensions.results.states import ENDED, NOT_KEPT, FlowState
+from postroom.extensions.results.states import ENDED, FlowState
 
 from .record import NOTIFIED, SUSPENDED, Record, Stored, Suspension
 
@@ -94,11 +94,11 @@ class Amends(Struct, frozen=True):
 
 class Returns(Struct, frozen=True):
     """The function has returned this JSON. It is None if EventCancelled has been raised in the function.
-    ``problem`` says why the result cannot be read back, if so."""
+    ``note`` is what ``result_notes`` stores beside it, if anything."""
 
     lease: str
     result: bytes | None
-    problem: str = ""
+    note: str = ""
 
 
 class Cancel(Struct, frozen=True):
@@ -269,7 +269,7 @@ def _continued(stored: Stored, arrived: Suspends | Restarts | Amends | Returns) 
         return _suspended(stored, Suspension(), **changes), Action.ARM
     if arrived.result is None:
         return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
-    source = NOT_KEPT + arrived.problem if arrived.problem else stored.runner
+    source = arrived.note or stored.runner
     return Stored(FlowState.DONE, source, result=arrived.result), Action.REPORT
 
 

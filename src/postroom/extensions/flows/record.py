@@ -7,8 +7,9 @@ from msgspec import Struct
 
 from postroom.base.wire.message import Message
 from postroom.base.wire.values import FINGERPRINT, StoredValue
+from postroom.extensions.results.result_notes import read_note
 from postroom.extensions.results.results import Row
-from postroom.extensions.results.states import ENDED, NOT_KEPT, FlowState, StepState
+from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
@@ -123,8 +124,10 @@ class Stored(Struct, frozen=True):
     def result_for_parent(self) -> StoredValue:
         """The result of a child flow. Its parent can read any JSON, even if that does not fit the annotation,
         unless the value would change."""
-        is_lost = self.runner.startswith(NOT_KEPT) and (self.result == b"null" or FINGERPRINT in self.runner)
-        return StoredValue(self.result, problem=self.runner.removeprefix(NOT_KEPT) if is_lost else "")
+        result = read_note(self.runner, self.result)
+        if self.result == b"null" or FINGERPRINT in self.runner:
+            return result
+        return StoredValue(self.result)
 
     def body(self) -> bytes:
         return self.result if self.state in ENDED else msgspec.json.encode(self.record)

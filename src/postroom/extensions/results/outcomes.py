@@ -32,9 +32,9 @@ from postroom.extend import (
 
 from .outcome_rows import OutcomeRows
 from .output_rows import JOB, OutputRows
+from .result_notes import write_note
 from .results import fenced, results, results_beside
 from .retrying import retrying, retrying_outcomes
-from .states import NOT_KEPT
 from .stored_outcome import SOURCES, StoredOutcome, outcome_in
 
 log = logging.getLogger("postroom")
@@ -182,8 +182,8 @@ def _keep(assignment: Assignment, attempt: Attempt, returned: Any) -> None:
     event = attempt.messages[0]
     result_type = declared_result_type(getattr(assignment.target, "function", None))
     value = result_type.store(returned, max(MAX_REPLY_BYTES, queue.max_bytes))
-    source = NOT_KEPT + value.problem if value.problem else ""
-    if source:
+    source = write_note(value, returned)
+    if value.problem:
         log.error("%s %s is done, but %s", queue.name, event.id, source)
     stored = retrying_outcomes(queue.name, event.epoch)
     is_first = stored.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)

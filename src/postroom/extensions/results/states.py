@@ -8,7 +8,8 @@ from enum import IntEnum
 from typing import Final
 
 NOT_KEPT: Final = "its result was not kept: "
-"""The beginning of the ``source`` of an event that is done, but whose result cannot be read back."""
+"""The beginning of the ``source`` of an event that is done, but whose result cannot be read back by its annotation
+alone. See ``result_notes``."""
 
 
 class FlowState(IntEnum):

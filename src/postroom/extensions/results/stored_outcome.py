@@ -10,8 +10,9 @@ from postroom.base.wire.states import Outcome
 from postroom.extend import find_assignment
 
 from .kinds import RowKind, kind_of
+from .result_notes import read_note
 from .results import Row
-from .states import NOT_KEPT, FlowState, ResultState
+from .states import FlowState, ResultState
 
 SOURCES: Final = {Outcome.CANCELLED: "cancelled", Outcome.DROPPED: "discarded"}
 """The ``source`` of a row whose event has left no dead letter. Release 0.4 has written ``discarded`` for both."""
@@ -53,4 +54,4 @@ def _of_job(row: Row) -> StoredOutcome:
 
 
 def _why_not_kept(row: Row) -> str:
-    return row.source if row.source.startswith(NOT_KEPT) else ""
+    return row.source if read_note(row.source, row.body).problem else ""

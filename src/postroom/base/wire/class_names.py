@@ -1,0 +1,65 @@
+"""Gives a class a name that can be stored, and finds the class again in another process."""
+
+from collections.abc import Set
+from contextlib import suppress
+from pkgutil import resolve_name
+from typing import Any
+
+from .codec import is_pydantic
+from .round_trip.expected import JSON_SCALARS
+from .round_trip.records import type_parameters, without_parameters
+
+
+def stored_name(cls: type) -> str:
+    """Returns a name such as ``shop:Declined``, or ``shop:Page[shop:Item]`` for a generic model. Type parameters are
+    left out unless they are scalars or models that can be imported."""
+    name = _import_path(without_parameters(cls))
+    parameters = type_parameters(cls)
+    if parameters and all(_is_parameter(each) and _import(_import_path(each)) is each for each in parameters):
+        return f"{name}[{','.join(map(_import_path, parameters))}]"
+    return name
+
+
+def find_class(name: str, allowed: Set[type]) -> Any:
+    """Returns the class with a stored name, or None unless that is one of the allowed classes or a subclass."""
+    path, _, parameter_paths = name.removesuffix("]").partition("[")
+    cls = _import(path) or _find_subclass(path, allowed)
+    if not isinstance(cls, type) or allowed.isdisjoint(cls.__mro__):
+        return None
+    if not parameter_paths:
+        return cls
+    parameters = tuple(map(_import, parameter_paths.split(",")))
+    if not all(map(_is_parameter, parameters)):
+        return None
+    generic: Any = cls
+    return generic[parameters]
+
+
+def _import_path(cls: type) -> str:
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+def _import(path: str) -> Any:
+    with suppress(ImportError, AttributeError, ValueError):
+        return resolve_name(path)
+    return None
+
+
+def _is_parameter(annotation: Any) -> bool:
+    return isinstance(annotation, type) and (annotation in JSON_SCALARS or is_pydantic(annotation))
+
+
+def _find_subclass(path: str, allowed: Set[type]) -> type | None:
+    """Finds a class that is defined in a function, or that has moved to another module."""
+    module, _, qualified_name = path.partition(":")
+    classes = list(allowed)
+    for cls in classes:
+        if cls.__module__ != "builtins":
+            classes += type.__subclasses__(cls)
+    namesakes = [cls for cls in classes if cls.__qualname__ == qualified_name]
+    for cls in reversed(namesakes):  # A function defines its classes again in each call.
+        if cls.__module__ == module:
+            return cls
+    if len(set(namesakes)) == 1:
+        return namesakes[0]
+    return None

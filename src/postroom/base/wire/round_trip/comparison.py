@@ -1,0 +1,317 @@
+"""Compares a value with what its JSON decodes to.
+
+A conversion that the annotation asks for is no change: a tuple for a list, an int for a float, a dict for its model.
+Validators may convert such an input, because they see it for the first time. The content of a record has been through
+them already, so it should arrive as it is.
+
+Walking a value in Python is far slower than encoding it. So only the first items of a long collection are walked, and
+then the first of those that ``==`` finds different. Where an error or a recorded class is at stake, all of those are.
+"""
+
+import marshal
+import operator
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import compress, count
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.base.wire.secret import is_masked, is_only_mask, is_secret_type
+
+from .changes import Change, ChangeKind, Owner, Path
+from .expected import ANYTHING, JSON_SCALARS, JSON_TYPES, Expected, expected_fields
+from .fingerprint import outline
+from .records import field_values, is_model, is_record, without_parameters
+
+SAMPLE_SIZE: Final = 20
+"""How many items of a field's collections are walked in any case, and how many more if they differ."""
+MAX_SET_SIZE: Final = 200
+"""The items of a larger set are not paired with their counterparts, unless all differences are needed."""
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+
+
+def compare(
+    sent: Any, arriving: Any, expected: Expected, *, is_validated: bool = False, finds_all_classes: bool = False
+) -> list[Change]:
+    """Returns the changes of a value. ``is_validated`` says that even its plain parts have been through the
+    annotation's validators. ``finds_all_classes`` is for a caller that records them."""
+    if is_builtin(sent) and _are_equal(sent, arriving):
+        return []
+    place = _Place((), "$", expected)
+    if is_validated:
+        place = _Place((), "$", expected, is_in_record=True, owner=Owner((), expected, sent, arriving))
+    comparison = _Comparison(expected, finds_all_classes=finds_all_classes)
+    with suppress(RecursionError):  # JSON carries deeper values than this walk can reach.
+        comparison.visit(sent, arriving, place)
+    return comparison.changes
+
+
+def is_builtin(value: Any) -> bool:
+    """Returns whether a value has only Python's built-in types, and no subclasses of them, at any depth."""
+    try:
+        marshal.dumps(value)  # It refuses other types, and is much faster than a loop.
+    except ValueError:
+        return False
+    return True
+
+
+class _Place(Struct, frozen=True):
+    path: Path
+    field: str
+    expected: Expected
+    is_in_record: bool = False
+    owner: Owner | None = None
+
+    def child(self, step: str | int) -> "_Place":
+        if step not in self.expected.named_children:
+            field = f"{self.field}[*]"
+        elif isinstance(step, int):
+            field = f"{self.field}[{step}]"
+        else:
+            field = f"{self.field}.{step}"
+        return _Place((*self.path, step), field, self.expected.child(step), self.is_in_record, self.owner)
+
+
+class _Comparison:
+    def __init__(self, root: Expected, *, finds_all_classes: bool) -> None:
+        self.changes: list[Change] = []
+        self._root = root
+        self._finds_all_classes = finds_all_classes
+        self._visited_items: dict[str, int] = {}
+
+    def visit(self, sent: Any, arriving: Any, place: _Place) -> None:
+        if type(sent) is not type(arriving):
+            kind = self._classify(sent, arriving, place)
+            if kind is not None:
+                self._add(kind, sent, arriving, place)
+                if kind is ChangeKind.OTHER_RECORD or not (is_record(sent) and is_record(arriving)):
+                    return
+        if is_record(arriving) and (is_record(sent) or isinstance(sent, Mapping)):
+            self._visit_fields(sent, arriving, place)
+        elif isinstance(sent, _COLLECTIONS) and isinstance(arriving, set | frozenset):
+            self._visit_set(sent, arriving, place)
+        elif isinstance(sent, _COLLECTIONS) and isinstance(arriving, _COLLECTIONS):
+            self._visit_sequence(list(sent), list(arriving), place)
+        elif isinstance(sent, Mapping) and isinstance(arriving, Mapping):
+            self._visit_mapping(sent, arriving, place)
+        else:
+            self._visit_scalar(sent, arriving, place)
+
+    def _add(self, kind: ChangeKind, sent: Any, arriving: Any, place: _Place) -> None:
+        self.changes.append(Change(kind, place.path, place.field, sent, arriving, place.owner))
+
+    def _classify(self, sent: Any, arriving: Any, place: _Place) -> ChangeKind | None:
+        """Returns the kind of change for values of different classes, or None if the difference is harmless."""
+        if not (is_record(sent) and is_record(arriving)):
+            return _classify_values(sent, arriving, place)
+        expected = place.expected
+        if expected.member_for(arriving) is None:  # The field is annotated with a type variable.
+            expected = Expected(*self._root.reachable_classes)
+        return _classify_records(sent, arriving, expected)
+
+    def _visit_fields(self, sent: Any, arriving: Any, place: _Place) -> None:
+        is_in_record = is_record(sent)
+        sent_values = field_values(sent) if is_in_record else sent
+        owner = None
+        if _is_instance(sent, type(arriving)):
+            owner = place.owner or Owner(place.path, place.expected, sent, arriving)
+        fields = expected_fields(arriving.__class__)
+        for name, value in field_values(arriving).items():
+            if name not in sent_values or _is_same_scalar(sent_values[name], value):
+                continue
+            first = len(self.changes)
+            expected = fields.get(name, ANYTHING)
+            field_place = _Place((*place.path, name), f"{place.field}.{name}", expected, is_in_record, owner)
+            self.visit(sent_values[name], value, field_place)
+            found = self.changes[first:]
+            if any(map(_may_be_serialized_so, found)) and _is_written_alike(sent, arriving, name):
+                self.changes[first:] = [change for change in found if not _may_be_serialized_so(change)]
+
+    def _visit_mapping(self, sent: Mapping[Any, Any], arriving: Mapping[Any, Any], place: _Place) -> None:
+        if place.expected.named_children and arriving.keys() <= sent.keys():
+            for key, value in arriving.items():
+                if not _is_same_scalar(sent[key], value):
+                    self.visit(sent[key], value, place.child(key))
+            return
+        keys, values = list(arriving), list(arriving.values())
+        sent_keys, sent_values = list(sent), list(sent.values())
+        if keys != sent_keys and arriving.keys() <= sent.keys():
+            sent_keys, sent_values = keys, [sent[key] for key in keys]
+        if len(sent_keys) != len(keys):
+            if place.is_in_record:
+                self._add(ChangeKind.CONTENT, sent, arriving, place)
+            return
+        for position in self._select(sent_values, values, place):
+            key = keys[position]
+            if type(key) is str and key == sent_keys[position]:
+                self.visit(sent_values[position], values[position], place.child(key))
+            else:
+                key_place = _Place(place.path, place.field, place.expected.keys, place.is_in_record, place.owner)
+                self.visit(sent_keys[position], key, key_place)
+                self.visit(sent_values[position], values[position], place.child(position))
+
+    def _visit_set(self, sent: Any, arriving: Any, place: _Place) -> None:
+        if _are_equal(sent, arriving):
+            return
+        if len(sent) <= MAX_SET_SIZE or self._needs_all_differences(place):
+            self._visit_sequence(_sort_distinct(sent), _sort_distinct(arriving), place)
+
+    def _visit_sequence(self, sent: list[Any], arriving: list[Any], place: _Place) -> None:
+        if len(sent) != len(arriving):
+            if place.is_in_record:
+                self._add(ChangeKind.CONTENT, sent, arriving, place)
+            return
+        first = len(self.changes)
+        for position in self._select(sent, arriving, place):
+            if not _is_same_scalar(sent[position], arriving[position]):
+                self.visit(sent[position], arriving[position], place.child(position))
+        may_be_reordered = any(change.kind is not ChangeKind.UNTYPED for change in self.changes[first:])
+        if may_be_reordered and _is_reordered(sent, arriving):
+            del self.changes[first:]
+            if place.is_in_record:
+                self._add(ChangeKind.ORDER, sent, arriving, place)
+
+    def _select(self, sent: list[Any], arriving: list[Any], place: _Place) -> Iterator[int]:
+        """Yields the positions that are worth a walk. All collections of a field share one sample."""
+        visited = self._visited_items.get(place.field, 0)
+        sample_size = min(len(sent), max(0, SAMPLE_SIZE - visited))
+        self._visited_items[place.field] = visited + sample_size
+        yield from range(sample_size)
+        if sample_size == len(sent):
+            return
+        needs_all = self._needs_all_differences(place)
+        for position in _different_positions(sent, arriving, start=sample_size):
+            if self._visited_items[place.field] >= 2 * SAMPLE_SIZE and not needs_all:
+                return
+            self._visited_items[place.field] += 1
+            yield position
+
+    def _needs_all_differences(self, place: _Place) -> bool:
+        if self._finds_all_classes:
+            return not place.expected.reachable_classes <= JSON_TYPES
+        return place.expected.has_union_of_records
+
+    def _visit_scalar(self, sent: Any, arriving: Any, place: _Place) -> None:
+        # An instance of a subclass may have more content than its JSON, as pandas' nanoseconds.
+        is_input = not place.is_in_record and (type(sent) is type(arriving) or type(arriving) in JSON_TYPES)
+        if is_input or not _has_other_content(sent, arriving):
+            return
+        if isinstance(sent, str) and len(sent) == len(arriving) and Counter(sent) == Counter(arriving):
+            self._add(ChangeKind.ORDER, sent, arriving, place)
+        else:
+            self._add(ChangeKind.CONTENT, sent, arriving, place)
+
+
+def _classify_records(sent: Any, arriving: Any, expected: Expected) -> ChangeKind | None:
+    is_subclass = _is_instance(sent, type(arriving))
+    is_base_class = _is_instance(arriving, type(sent))
+    if is_subclass and is_base_class:
+        return None
+    sent_member, arriving_member = expected.member_for(sent), expected.member_for(arriving)
+    if sent_member is None:
+        return ChangeKind.CONVERTED
+    if sent_member is not arriving_member:
+        return ChangeKind.OTHER_MEMBER if is_subclass else ChangeKind.OTHER_RECORD
+    if is_base_class:
+        return None  # The class's own validator has chosen a subclass, as that of pydantic-ai does for an image.
+    return ChangeKind.BASE_CLASS
+
+
+def _classify_values(sent: Any, arriving: Any, place: _Place) -> ChangeKind | None:
+    """Returns the kind of change for values of different classes, of which at most one is a record."""
+    is_input = type(sent) in JSON_TYPES and not place.is_in_record
+    if is_input or is_secret_type(type(arriving)):
+        return None
+    sent_member, arriving_member = place.expected.member_for(sent), place.expected.member_for(arriving)
+    if sent_member is not None and arriving_member is None:
+        return ChangeKind.UNVALIDATED
+    is_equal_json = isinstance(sent, str | int | float) and type(arriving) in JSON_TYPES and sent == arriving
+    if type(sent) is tuple or (is_equal_json and sent_member in (None, *JSON_TYPES)):
+        return None
+    if sent_member is not None and sent_member is not arriving_member:
+        return ChangeKind.OTHER_MEMBER
+    is_container = isinstance(sent, (Mapping, *_COLLECTIONS)) and not is_record(sent)
+    if type(arriving) in JSON_TYPES and type(sent) not in JSON_TYPES and not is_container:
+        return ChangeKind.UNTYPED
+    return None
+
+
+def _is_instance(value: Any, cls: type) -> bool:
+    """Does what ``isinstance`` does, but ignores type parameters, and that a script may be imported twice."""
+    if type(value) is cls:
+        return True
+    own_class, cls = without_parameters(type(value)), without_parameters(cls)
+    if "__main__" in (own_class.__module__, cls.__module__) and own_class.__qualname__ == cls.__qualname__:
+        return True
+    return cls in own_class.__mro__
+
+
+def _may_be_serialized_so(change: Change) -> bool:
+    """Returns whether a field's own serializer may explain a change. pydantic writes all secrets alike."""
+    if change.kind not in (ChangeKind.CONTENT, ChangeKind.ORDER) or is_secret_type(type(change.sent)):
+        return False
+    return type(change.sent) is type(change.arriving) or type(change.arriving) in JSON_TYPES
+
+
+def _is_written_alike(sent: Any, arriving: Any, name: str) -> bool:
+    """Returns whether two models write the same JSON for a field, as when its serializer rounds it."""
+    if not (is_model(sent) and is_model(arriving)):
+        return False
+    options = {"include": None if name == "root" else {name}, "warnings": False}
+    try:
+        return bool(sent.model_dump_json(**options) == arriving.model_dump_json(**options))
+    except ValueError:  # The serializer does not take what has arrived.
+        return False
+
+
+def _has_other_content(sent: Any, arriving: Any) -> bool:
+    if _are_equal(sent, arriving):
+        return False
+    if is_secret_type(type(arriving)):
+        return type(sent) is type(arriving) and not is_masked(arriving) and not is_only_mask(arriving)
+    are_numbers = isinstance(sent, int | float) and isinstance(arriving, int | float)
+    if not are_numbers and not isinstance(sent, type(arriving)):
+        return False
+    # The same time in a ZoneInfo and with its offset is unequal in the hour that the clocks repeat.
+    return outline(sent) != outline(arriving)
+
+
+def _is_reordered(sent: list[Any], arriving: list[Any]) -> bool:
+    position = next(_different_positions(sent, arriving), None)
+    if position is None:
+        return False
+    try:
+        if sent[position] not in arriving:  # This is much faster, and usually decides.
+            return False
+        return Counter(sent) == Counter(arriving)
+    except Exception:  # noqa: BLE001 - The items cannot be hashed, or compared.
+        return sorted(map(outline, sent)) == sorted(map(outline, arriving))
+
+
+def _sort_distinct(items: Any) -> list[Any]:
+    by_outline = {outline(item): item for item in items}
+    return [by_outline[text] for text in sorted(by_outline)]
+
+
+def _different_positions(sent: Sequence[Any], arriving: Sequence[Any], start: int = 0) -> Iterator[int]:
+    """Yields the positions of unequal items, without a step in Python for the others."""
+    position = start - 1
+    try:
+        for position in compress(count(start), map(operator.ne, sent[start:], arriving[start:])):
+            yield position
+    except Exception:  # noqa: BLE001 - An item cannot be compared.
+        yield from range(position + 1, len(sent))
+
+
+def _is_same_scalar(sent: Any, arriving: Any) -> bool:
+    return type(sent) is type(arriving) and type(sent) in JSON_SCALARS and sent == arriving
+
+
+def _are_equal(sent: Any, arriving: Any) -> bool:
+    try:
+        return bool(sent == arriving)
+    except Exception:  # noqa: BLE001 - The comparison of numpy's arrays has no truth value, for example.
+        return False

@@ -1,0 +1,126 @@
+"""Says which classes an annotation allows at each place of a value. Each annotation is analysed only once."""
+
+from collections.abc import Iterator, Mapping
+from functools import cached_property, lru_cache
+from typing import Any, Final, Literal, get_args, get_origin
+
+from postroom.base.system.annotations import alternatives
+
+from .records import field_annotations, field_names, without_parameters
+
+JSON_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
+JSON_TYPES: Final = JSON_SCALARS | {list, dict}
+
+
+class Expected:
+    """The union of the annotations that apply to one place. ``classes`` is empty if they leave the value open."""
+
+    def __init__(self, *annotations: Any) -> None:
+        self.members = [member for annotation in annotations for member in alternatives(annotation)]
+        self.classes = frozenset(filter(None, map(_class_of, self.members)))
+
+    def member_for(self, value: Any) -> type | None:
+        """Returns the most specific of the classes that the value is an instance of."""
+        for cls in type(value).__mro__:
+            if cls in self.classes:
+                return cls
+        return None
+
+    def child(self, step: str | int) -> "Expected":
+        """Returns what is expected at a key of a mapping, or at a position of a collection."""
+        return self.named_children.get(step) or self.items
+
+    @cached_property
+    def named_children(self) -> "dict[str | int, Expected]":
+        """The fields of a TypedDict, and the positions of a tuple of fixed length."""
+        annotations: dict[str | int, list[Any]] = {}
+        for member in self.members:
+            for step, annotation in _named_annotations(member).items():
+                annotations.setdefault(step, []).append(annotation)
+        return {step: Expected(*found) for step, found in annotations.items()}
+
+    @cached_property
+    def items(self) -> "Expected":
+        """The items of a collection, and the values of a mapping."""
+        annotations: list[Any] = []
+        for member in self.members:
+            if _is_mapping(member):
+                annotations += get_args(member)[1:]
+            elif get_origin(member) is not Literal:
+                annotations += get_args(member)[:1]
+        return Expected(*annotations)
+
+    @cached_property
+    def keys(self) -> "Expected":
+        return Expected(*(key for member in self.members if _is_mapping(member) for key in get_args(member)[:1]))
+
+    @cached_property
+    def reachable_classes(self) -> frozenset[type]:
+        """The classes that are named here, or at any depth below."""
+        return frozenset(cls for place in self._descend() for cls in place.classes)
+
+    @cached_property
+    def has_union_of_records(self) -> bool:
+        """Whether a union here, or at any depth below, has several members with records."""
+        return any(sum(map(_mentions_record, place.members)) > 1 for place in self._descend())
+
+    def _descend(self) -> Iterator["Expected"]:
+        places = [self]
+        visited = {}
+        for place in places:
+            yield place
+            for member in place.members:
+                for annotation in _inner_annotations(member):
+                    if id(annotation) not in visited:  # Not every annotation can be hashed.
+                        visited[id(annotation)] = annotation
+                        places.append(Expected(annotation))
+
+
+@lru_cache(1000)
+def expected_fields(record_class: Any) -> dict[str, Expected]:
+    return {name: Expected(annotation) for name, annotation in field_annotations(record_class).items()}
+
+
+def _class_of(annotation: Any) -> type | None:
+    cls = get_origin(annotation) or annotation
+    if not isinstance(cls, type) or cls in (Any, object):
+        return None
+    if _is_typed_dict(cls):
+        return dict
+    return without_parameters(cls)
+
+
+def _named_annotations(annotation: Any) -> Mapping[Any, Any]:
+    cls = get_origin(annotation) or annotation
+    if _is_typed_dict(cls):
+        return field_annotations(cls)
+    if cls is tuple and ... not in get_args(annotation):
+        return dict(enumerate(get_args(annotation)))
+    return {}
+
+
+def _inner_annotations(annotation: Any) -> list[Any]:
+    cls: Any = get_origin(annotation) or annotation
+    if _is_typed_dict(cls) or _is_record_class(cls):
+        return [*get_args(annotation), *field_annotations(cls).values()]
+    return list(get_args(annotation))
+
+
+def _mentions_record(annotation: Any) -> bool:
+    return _is_record_class(_class_of(annotation)) or any(map(_mentions_record, get_args(annotation)))
+
+
+def _is_record_class(cls: Any) -> bool:
+    return isinstance(cls, type) and field_names(cls) is not None
+
+
+def _is_typed_dict(cls: Any) -> bool:
+    return hasattr(cls, "__required_keys__")
+
+
+def _is_mapping(annotation: Any) -> bool:
+    cls = _class_of(annotation)
+    return cls is not None and issubclass(cls, Mapping)
+
+
+ANYTHING: Final = Expected()

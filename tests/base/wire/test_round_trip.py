@@ -1,0 +1,398 @@
+"""Ordinary values pass the check of faithfulness, and a result that fails it can be repaired."""
+
+import sys
+from collections import OrderedDict
+from dataclasses import dataclass, make_dataclass
+from datetime import date, datetime
+from decimal import Decimal
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from cryptography.fernet import Fernet
+from django.db.models import TextChoices
+from django.utils.functional import lazystr
+from django.utils.safestring import SafeString
+from pydantic import AfterValidator, BaseModel, Field, HttpUrl, PlainSerializer, RootModel, SecretStr, create_model
+
+from postroom import Queue, Secret, assign_queue, flow, job
+from postroom.base.wire.round_trip.changes import warn_once
+from postroom.errors import DeclarationError, PostroomError, WrongPayload
+
+pytestmark = pytest.mark.usefixtures("own_registry")
+
+T = TypeVar("T")
+Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+@pytest.fixture(autouse=True)
+def key(monkeypatch):
+    monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", Fernet.generate_key().decode())
+    warn_once.cache_clear()
+
+
+class Size(TextChoices):
+    SMALL = "z"
+    TALL = "a"
+
+
+class Point(NamedTuple):
+    x: float
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+    cursor: str = Field("", exclude=True)
+    share: Annotated[float, PlainSerializer(lambda share: round(share, 1))] = 0.123
+
+
+class Price(BaseModel):
+    cents: Cents
+
+
+@dataclass
+class Payment:
+    order: int
+
+
+class Declined(Payment):
+    pass
+
+
+REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+ORDINARY = [
+    (datetime | None, REPEATED_HOUR),
+    (dict[datetime, int], {REPEATED_HOUR: 1}),
+    (date, "2026-01-02"),
+    (Decimal, Decimal("1.50")),
+    (Decimal | None, 3),
+    (float, 3),
+    (str, Size.SMALL),
+    (Size, "z"),
+    (set[str], {Size.SMALL, Size.TALL}),
+    (dict[str, int], OrderedDict({Size.SMALL: 1})),
+    (str | None, SafeString("<b>")),
+    (set[int], [8, 0, 8, 16]),
+    (list[Path], (Path("a"), "b")),
+    (Point, (1,)),
+    (list[float], Point(1)),
+    (Secret, Secret("green")),
+    (SecretStr, "green"),
+    (SecretStr, SecretStr("green")),
+    (HttpUrl, "https://example.com"),
+    (Any, {1: {REPEATED_HOUR}, "id": UUID(int=1)}),
+    (Page[int], Page(items=[1], cursor="next")),
+    (RootModel[set[str]], RootModel[set[str]](set("qwertz"))),
+]
+AS_INPUT = [(str | None, UUID(int=1)), (str, lazystr("text")), (Price, {"cents": 5}), (Cents, 5)]
+
+
+def as_fields(annotation, value):
+    model = create_model("Model", field=(annotation, ...))
+    record = make_dataclass("Record", [("field", annotation)])
+    return [(model, model(field=value))] + ([] if annotation is HttpUrl else [(record, record(value))])
+
+
+@pytest.mark.parametrize(("annotation", "value"), ORDINARY + AS_INPUT)
+def test_an_ordinary_value_is_accepted(postroom, annotation, value):
+    forms = [(annotation, value)] + ([] if (annotation, value) in AS_INPUT else as_fields(annotation, value))
+    for number, (declared, given) in enumerate(forms):
+
+        def echo(argument, position: int):
+            return forms[position][1]
+
+        echo.__annotations__ |= {"argument": declared, "return": declared}
+        echo = job(f"echo{number}", keep_results=60)(echo)
+        assert echo.result(echo.enqueue(given, number)) is not None
+
+
+def test_a_subclass_among_keywords_warns_once(postroom, caplog):
+    @job(keep_results=60)
+    def book_all(**payments: Payment):
+        return type(payments["first"]).__name__
+
+    assert [book_all.result(book_all.enqueue(first=Declined(1))) for _ in range(2)] == ["Payment"] * 2
+    assert caplog.text.count("has a Declined, which arrives as a Payment") == 1
+
+
+def test_encrypting_a_plain_secret_does_not_convert_its_neighbour_twice(postroom):
+    @job
+    def pay(amount: Cents, token: SecretStr): ...
+
+    with pytest.raises(WrongPayload, match=r"amount` would change"):
+        pay.enqueue(5, "green")
+
+
+def test_a_subclass_arrives_from_a_partial_a_queue_and_a_job(postroom):
+    def charge(order: int) -> Payment:
+        return Declined(order)
+
+    charges = Queue("charges", int)
+    assign_queue(charges)(charge)
+
+    @flow
+    def sell(run):
+        return [isinstance(result, Declined) for result in (run.step(partial(charge, 1)), *run.each(charges, [1]))]
+
+    @job(keep_results=60)
+    def retry() -> Payment:
+        return Declined(1)
+
+    assert sell.result(sell.enqueue()) == [True, True]
+    assert retry.result(retry.enqueue()) == Declined(1)
+
+
+def test_a_corrected_validator_reads_the_result_without_repeating_the_work(postroom):
+    factor, calls, seen = 100, [], []
+
+    class Total(BaseModel):
+        cents: Annotated[int, AfterValidator(lambda amount: amount * factor)]
+
+    def add_up() -> Total:
+        calls.append(1)
+        return Total(cents=5)
+
+    @flow
+    def sell(run):
+        nonlocal factor
+        try:
+            seen.append(run.step(add_up).cents)
+        except DeclarationError:
+            seen.append("refused")
+            factor = 1
+        run.sleep(1)
+
+    @job(keep_results=60)
+    def quote() -> Total:
+        return add_up()
+
+    job_id = quote.enqueue()
+    with pytest.raises(PostroomError, match="would change when it is read"):
+        quote.result(job_id)
+    sell.result(sell.enqueue())
+    assert (seen, quote.result(job_id).cents, len(calls)) == (["refused", 500], 500, 2)
+
+
+@pytest.mark.medium
+def test_an_agents_history_with_an_image_is_an_argument_and_a_result(postroom):
+    from pydantic_ai.messages import BinaryContent, ModelMessage, ModelRequest, UserPromptPart
+
+    @job(keep_results=60)
+    def chat(history: list[ModelMessage]) -> list[ModelMessage]:
+        return history
+
+    prompt = UserPromptPart(["What is this?", BinaryContent(b"image", media_type="image/png")])
+    (message,) = chat.result(chat.enqueue([ModelRequest([prompt])]))
+    assert message.parts[0].content[1].data == b"image"
+
+
+def test_an_object_in_an_untyped_field_of_a_result_is_warned_of(postroom, caplog):
+    class Parcel(BaseModel):
+        weight: int
+
+    class Shipment(BaseModel):
+        details: dict[str, Any]
+
+    @job(keep_results=60)
+    def ship() -> Shipment:
+        return Shipment(details={"parcel": Parcel(weight=3)})
+
+    assert ship.result(ship.enqueue()).details == {"parcel": {"weight": 3}}
+    assert "has a Parcel, which arrives as a dict" in caplog.text
+
+
+def declare_echo(annotation):
+    def echo(value):
+        return value
+
+    echo.__annotations__ = {"value": annotation, "return": annotation}
+    return job(keep_results=60)(echo)
+
+
+def replay_step(annotation, value, deploy=lambda: None):
+    """Returns what a flow gets for a step's result when it is replayed after ``deploy``."""
+    results = []
+
+    def give() -> annotation:
+        return value
+
+    @flow
+    def outer(run):
+        results.append(run.step(give))
+        run.step(deploy)
+        run.sleep(1)
+
+    outer.result(outer.enqueue())
+    return results[-1]
+
+
+class NumpyLikeFloat(float):
+    __hash__ = float.__hash__
+
+    def __eq__(self, other):
+        return int(float(self) == other)
+
+
+def test_a_float_whose_comparison_is_no_bool_arrives_without_a_warning(postroom, caplog):
+    echo = declare_echo(Point)
+    assert echo.result(echo.enqueue(Point(NumpyLikeFloat(1.5)))) == Point(1.5)
+    assert "arrives" not in caplog.text
+
+
+ticks = count()
+HARMLESS_VALIDATORS = {
+    "shortens": (str, lambda text: text.replace("  ", " "), "a" + " " * 40),
+    "rotates text": (str, lambda text: text[1:] + text[0], "abcde"),
+    "rotates items": (list[int], lambda items: [*items[1:], items[0]], list(range(100))),
+    "rounds": (float, lambda number: number * (1 + 1e-15), 0.3),
+    "reads a clock": (int, lambda _: next(ticks), 0),
+    "reads a coarse clock": (int, lambda _: next(ticks) // 4, 0),
+}
+COMPOUNDING_VALIDATORS = {
+    "divides": (float, lambda cents: cents / 100, 500),
+    "escapes": (str, lambda text: text.replace("&", "&amp;"), "&"),
+    "appends": (list[int], lambda items: [*items, 0], []),
+    "then refuses": (Annotated[int, Field(le=1000)], lambda euros: euros * 100, 5),
+}
+
+
+@pytest.mark.parametrize("name", HARMLESS_VALIDATORS)
+def test_a_harmless_validator_gets_one_warning_that_names_the_field(postroom, caplog, name):
+    annotation, validator, value = HARMLESS_VALIDATORS[name]
+    model = create_model("Model", field=(Annotated[annotation, AfterValidator(validator)], ...))
+    echo = declare_echo(model)
+    for _ in range(8):
+        echo.enqueue(model(field=value))
+    assert caplog.text.count("`$.value.field`") == 1
+
+
+@pytest.mark.parametrize("name", COMPOUNDING_VALIDATORS)
+def test_a_compounding_validator_is_refused_beside_a_timestamp(postroom, name):
+    annotation, validator, value = COMPOUNDING_VALIDATORS[name]
+    timestamp = Annotated[int, AfterValidator(lambda _: next(ticks))]
+    model = create_model("Model", at=(timestamp, 0), field=(Annotated[annotation, AfterValidator(validator)], ...))
+    with pytest.raises(WrongPayload, match=r"value\.field` would change"):
+        declare_echo(model).enqueue(model(field=value))
+
+
+class Approved(BaseModel):
+    by: str
+
+
+class Rejected(BaseModel):
+    by: str
+
+
+class Countersigned(Approved):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("annotation", "usual", "wrong"),
+    [(Approved | Rejected, Countersigned(by="ada"), Rejected(by="ada")), (Price, Price(cents=0), Price(cents=5))],
+)
+def test_one_wrong_item_in_a_long_list_is_refused(postroom, annotation, usual, wrong):
+    with pytest.raises(WrongPayload, match="would"):
+        declare_echo(list[annotation]).enqueue([usual] * 333 + [wrong] + [usual] * 100)
+
+
+def test_every_subclass_in_a_steps_long_list_is_recorded(postroom):
+    payments = [Payment(1)] * 100 + [Declined(2)] * 100
+    assert replay_step(list[Payment], payments) == payments
+
+
+@pytest.mark.parametrize("annotation", [list[dict], list[dict[str, Any]], list[dict[str, date]], Any])
+def test_the_check_of_rows_makes_no_calls_for_each_row(postroom, annotation):
+    echo = declare_echo(annotation)
+
+    def count_calls(size):
+        rows, calls = [{"due": date(2030, 1, 1)}] * size, count()
+        sys.setprofile(lambda *_: next(calls))
+        try:
+            echo.enqueue(rows)
+        finally:
+            sys.setprofile(None)
+        return next(calls)
+
+    assert count_calls(100) + 1000 > count_calls(20_000)
+
+
+def test_a_kept_subclass_is_no_error_in_the_status_or_the_log(postroom, caplog):
+    @job(keep_results=60)
+    def charge() -> Payment:
+        return Declined(1)
+
+    job_id = charge.enqueue()
+    assert charge.result(job_id) == Declined(1)
+    assert (charge.status(job_id).error, charge.status(job_id).result) == ("", {"order": 1})
+    assert "not kept" not in caplog.text
+
+
+class Commented(Approved, Generic[T]):
+    comment: T
+
+
+def test_a_generic_subclass_keeps_its_parameters(postroom, caplog):
+    verdicts = [Commented[Rejected](by="ada", comment=Rejected(by="bob"))]
+    assert replay_step(list[Approved], verdicts) == verdicts
+    assert "WARNING" not in caplog.text
+
+
+def test_a_subclass_that_a_deploy_has_removed_arrives_as_the_annotated_class(postroom, caplog):
+    class Refunded(Payment):
+        pass
+
+    def remove():
+        Refunded.__qualname__ = "Other"
+
+    assert replay_step(list[Payment], [Refunded(1)], remove) == [Payment(1)]
+    assert caplog.text.count("Refunded at `$[*]`, which cannot be imported") == 1
+
+
+def test_a_removed_class_of_a_union_is_not_read_as_another_one(postroom):
+    class Vetoed(Rejected):
+        pass
+
+    def remove():
+        Vetoed.__qualname__ = "Other"
+
+    with pytest.raises(PostroomError, match="cannot be imported"):
+        replay_step(Approved | Rejected, Vetoed(by="ada"), remove)
+
+
+@pytest.mark.medium
+def test_the_date_of_a_sqlmodel_row_never_becomes_text_in_silence(postroom, caplog):
+    import sqlmodel
+    from sqlalchemy.orm import registry
+
+    class InvoiceBase(sqlmodel.SQLModel, registry=registry()):
+        due: date
+
+    class Invoice(InvoiceBase, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+
+    invoice = Invoice(id=1, due=date(2030, 1, 1))
+    assert replay_step(InvoiceBase, invoice).due == invoice.due
+    declare_echo(Invoice).enqueue(invoice)
+    assert "has a date, which arrives as a str, at `$.value.due`" in caplog.text
+
+
+class Completion(BaseModel):
+    created: int
+    finish_reason: Literal["stop"]
+
+    @classmethod
+    def model_construct(cls, _fields_set=None, **values):
+        return super().model_construct(_fields_set, **dict.fromkeys(cls.model_fields) | values)
+
+
+def test_an_sdks_unvalidated_reply_arrives_but_other_json_is_refused(postroom):
+    replies = [Completion.model_construct(finish_reason="eos")]
+    echo = declare_echo(list[Completion])
+    assert echo.result(echo.enqueue(replies)) == replay_step(list[Completion], replies) == replies
+    with pytest.raises(WrongPayload, match="Field required"):
+        echo.enqueue([{"wrong": 1}])
