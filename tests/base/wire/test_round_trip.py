@@ -361,7 +361,17 @@ def test_a_removed_class_of_a_union_is_not_read_as_another_one(postroom):
         Vetoed.__qualname__ = "Other"
 
     with pytest.raises(PostroomError, match="cannot be imported"):
-        replay_step(Approved | Rejected, Vetoed(by="ada"), remove)
+        replay_step(Approved | Vetoed, Vetoed(by="ada"), remove)
+
+
+def test_a_removed_subclass_arrives_as_its_own_member_of_the_union(postroom):
+    class Vetoed(Rejected):
+        pass
+
+    def remove():
+        Vetoed.__qualname__ = "Other"
+
+    assert replay_step(Approved | Rejected, Vetoed(by="ada"), remove) == Rejected(by="ada")
 
 
 @pytest.mark.medium

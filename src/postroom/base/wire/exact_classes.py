@@ -17,7 +17,7 @@ from .class_names import find_class, stored_name
 from .codec import BadBody, codec_of_class, is_pydantic, parse_exactly, to_json
 from .round_trip.changes import Change, Path, warn_once
 from .round_trip.expected import ANYTHING, Expected, expected_fields
-from .round_trip.records import field_names, is_record
+from .round_trip.records import field_names, is_record, without_parameters
 
 _KEY: Final = "exact"
 """The key that is added to a shape. It lists places with their classes. Release 0.6 ignores it."""
@@ -38,7 +38,7 @@ def with_records(shape: str, records: list[Any]) -> str:
     return msgspec.json.encode(parsed | {_KEY: recorded_in(shape) + records}).decode()
 
 
-def record(value: Any, body: bytes, shape: str, changes: Sequence[Change]) -> tuple[bytes, str]:
+def record(value: Any, body: bytes, shape: str, expected: Expected, changes: Sequence[Change]) -> tuple[bytes, str]:
     """Returns a value's JSON and shape with the classes of the changed parts, and with the fields that pydantic
     leaves out for a subclass. It skips a part that its own class cannot read, or that has no place, as in a set."""
     root = [parse_exactly(body)]
@@ -50,6 +50,10 @@ def record(value: Any, body: bytes, shape: str, changes: Sequence[Change]) -> tu
             part = to_json(change.sent if is_pydantic(cls) else container[key])
             codec_of_class(cls).decode(part)
             container[key] = parse_exactly(part)
+            place = _find_place(value, change.path, expected)
+            member = place.expected.member_for(change.sent)
+            if place.is_union_of_records and member is not None and member is not without_parameters(cls):
+                records.append((change.path, stored_name(member)))  # It arrives if the subclass cannot be imported.
             records.append((change.path, stored_name(cls)))
     return to_json(root[0]), with_records(shape, records)
 
@@ -61,17 +65,20 @@ def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: st
     allowed = set(expected.reachable_classes)
     classes: dict[str, Any] = {}
     missing_paths: set[Path] = set()
+    restored_path = None
     for path, name in recorded_in(shape):
         try:
             if name not in classes:
                 classes[name] = find_class(name, allowed)
                 allowed |= _expected_of_class(classes[name]).reachable_classes
             if classes[name] is None:
-                _report_missing_class(value, path, name, expected, subject)
+                place = _find_place(value, path, expected)
+                _report_missing_class(subject, name, place, is_member_known=path == restored_path)
                 missing_paths.add(tuple(path))
                 continue
             container, key = _find_json([value], root, (0, *path))
             value = _replace(value, path, codec_of_class(classes[name]).decode(to_json(container[key])))
+            restored_path = path
         except _ERRORS as error:
             is_field_of_missing_class = any(tuple(path[:depth]) in missing_paths for depth in range(len(path)))
             if not is_field_of_missing_class:
@@ -79,8 +86,17 @@ def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: st
     return value
 
 
-def _report_missing_class(value: Any, path: Path, name: str, expected: Expected, subject: str) -> None:
-    """Warns that the annotated class arrives. Raises BadBody if that might be the wrong record of a union."""
+class _Place(msgspec.Struct):
+    field: str
+    part: Any
+    expected: Expected
+
+    @property
+    def is_union_of_records(self) -> bool:
+        return sum(field_names(cls) is not None for cls in self.expected.classes) > 1
+
+
+def _find_place(value: Any, path: Path, expected: Expected) -> _Place:
     field = "$"
     for step in path:
         if is_record(value):
@@ -90,11 +106,15 @@ def _report_missing_class(value: Any, path: Path, name: str, expected: Expected,
             expected = expected.child(step)
             field += "[*]"
         value = _part(value, step)
-    problem = f"has a {name} at `{field}`, which cannot be imported, or which the annotation does not allow"
-    record_classes = [cls for cls in expected.classes if field_names(cls) is not None]
-    if len(record_classes) > 1:
+    return _Place(field, value, expected)
+
+
+def _report_missing_class(subject: str, name: str, place: _Place, *, is_member_known: bool) -> None:
+    """Warns that the annotated class arrives. Raises BadBody if that might be the wrong record of a union."""
+    problem = f"has a {name} at `{place.field}`, which cannot be imported, or which the annotation does not allow"
+    if place.is_union_of_records and not is_member_known:
         raise BadBody(f"it {problem}")
-    warn_once(subject, f"{problem}. It arrives as a {type(value).__name__}")
+    warn_once(subject, f"{problem}. It arrives as a {type(place.part).__name__}")
 
 
 def _find_json(value: Any, data: Any, path: Path) -> tuple[Any, Any]:

@@ -182,7 +182,7 @@ class ValueType:
                 break
             tried_paths.update(change.path for change in candidates)
             try:
-                new_body, new_shape = exact_classes.record(value, body, shape, candidates)
+                new_body, new_shape = exact_classes.record(value, body, shape, self._expected, candidates)
                 check_result(value, new_body, max_bytes)
                 changes = self._compare(value, new_body, new_shape, finds_all_classes=True)
             except (BadBody, WrongReply):
