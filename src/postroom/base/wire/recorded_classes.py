@@ -5,6 +5,7 @@ place of the value. Only a class that the annotation names is ever built, and th
 value with any other object is not stored.
 """
 
+import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,6 +34,8 @@ from .codec import (
 )
 from .exact_classes import recorded_in
 from .reply import WrongReply
+from .round_trip.changes import warn_once
+from .round_trip.expected import Expected
 from .round_trip.fingerprint import fingerprint
 from .secret import is_secret_type
 from .stand_ins import has_stand_in
@@ -40,6 +43,8 @@ from .values import FINGERPRINT, UncheckedType, ValueType, shape_of, with_attrib
 
 _CLASSES: Final = "classes"
 """The key that is added to a shape. Release 0.5 ignores it."""
+
+_WORDS_OF_0_7: Final = ("__post_init__ run again:", "name its class in the annotation, and give")
 
 _UNCLEAR: Final = "its fields do not match exactly one of the annotated classes"
 
@@ -180,7 +185,20 @@ def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
             value = value_type(annotation).decode(body, "")
             if FINGERPRINT + fingerprint(value) in problem and not has_stand_in(value, result_type.declared):
                 return value
-    raise BadBody(problem)
+    return _read_refusal_of_0_7(result_type, body, problem)
+
+
+def _read_refusal_of_0_7(result_type: ValueType, body: bytes, problem: str) -> Any:
+    """Returns a result that release 0.7 has refused for a change which is harmless. Raises BadBody for any other."""
+    is_of_0_7 = any(words in problem for words in _WORDS_OF_0_7)
+    may_be_other_record = "would be read as" in problem and Expected(result_type.declared).has_union_of_records
+    if not is_of_0_7 or may_be_other_record or isinstance(result_type, RecordedClasses):
+        raise BadBody(problem)
+    value = result_type.decode(body, "")
+    if result_type.store(value, sys.maxsize).problem:
+        raise BadBody(problem)
+    warn_once(result_type.name, f"is read by its annotation, although {problem.partition(':')[0]}")
+    return value
 
 
 def from_plain_json(result_type: ValueType, body: bytes) -> Any:

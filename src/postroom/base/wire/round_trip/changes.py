@@ -25,6 +25,8 @@ class ChangeKind(Enum):
     """A record of a subclass arrives as the annotated class."""
     OTHER_MEMBER = auto()
     """A member of a union arrives as another one, such as a UUID as text."""
+    PARSED_INPUT = auto()
+    """Plain JSON arrives as a class of its union, although the union also allows it as it is."""
     OTHER_RECORD = auto()
     """A record of a union arrives as another record of it, which is not its base class. This is an error."""
     ORDER = auto()
@@ -36,6 +38,7 @@ class ChangeKind(Enum):
 
 
 _NAME_THE_CLASS: Final = "Name its class in the annotation, or convert it yourself if that is intended"
+_NAME_ONE_MEMBER: Final = "JSON cannot tell these members of the union apart, so annotate only one of them"
 _REMEDIES: Final = {
     ChangeKind.UNTYPED: "Convert it yourself if that is intended",
     ChangeKind.UNVALIDATED: (
@@ -44,7 +47,8 @@ _REMEDIES: Final = {
     ),
     ChangeKind.CONVERTED: _NAME_THE_CLASS,
     ChangeKind.BASE_CLASS: _NAME_THE_CLASS,
-    ChangeKind.OTHER_MEMBER: "JSON cannot tell these members of the union apart, so annotate only one of them",
+    ChangeKind.OTHER_MEMBER: _NAME_ONE_MEMBER,
+    ChangeKind.PARSED_INPUT: _NAME_ONE_MEMBER,
 }
 
 
@@ -76,8 +80,8 @@ class Change(Struct, frozen=True):
         """Returns the problem, its place and its remedy, without the value."""
         if self.kind is ChangeKind.COMPOUNDING:
             return (
-                f"`{self.field}` would change when it is read, because validators and __post_init__ run again: make "
-                "them keep a value that they have already converted"
+                f"`{self.field}` would change when it is read, because validators and __post_init__ convert it "
+                "again: make them keep a value that they have already converted"
             )
         return (
             f"{type(self.sent).__name__} would be read as {type(self.arriving).__name__} at `{self.field}`: give the "

@@ -222,10 +222,13 @@ def _classify_records(sent: Any, arriving: Any, expected: Expected) -> ChangeKin
 
 def _classify_values(sent: Any, arriving: Any, place: _Place) -> ChangeKind | None:
     """Returns the kind of change for values of different classes, of which at most one is a record."""
-    is_input = type(sent) in JSON_TYPES and not place.is_in_record
-    if is_input or is_secret_type(type(arriving)):
+    if is_secret_type(type(arriving)):
         return None
     sent_member, arriving_member = place.expected.member_for(sent), place.expected.member_for(arriving)
+    if type(sent) in JSON_TYPES and not place.is_in_record:
+        if sent_member is None or arriving_member in (None, *JSON_TYPES):
+            return None
+        return ChangeKind.PARSED_INPUT
     if sent_member is not None and arriving_member is None:
         return ChangeKind.UNVALIDATED
     is_equal_json = isinstance(sent, str | int | float) and type(arriving) in JSON_TYPES and sent == arriving
